@@ -17,6 +17,8 @@
 
 mod connections;
 mod drops;
+mod host_names;
+mod keys;
 mod model;
 mod node;
 mod other_peers;
@@ -153,6 +155,8 @@ fn find_periodic(names: &Names, status: &Status, origin: TargetOrigin) -> Vec<Pr
     problems.extend(connections::secret_mismatch(status));
     problems.extend(reachability::slow_path(names, status, &peers));
     problems.extend(reachability::narrow_path(status, &peers));
+    problems.extend(host_names::shared_host_names(status, &peers));
+    problems.extend(keys::overdue_keys(status, &peers));
     problems.extend(node::few_addresses(status));
     problems.extend(node::claimed_addresses(status));
     problems

@@ -26,7 +26,7 @@ use serde::{Deserialize, Serialize};
 use crate::peer::{SUPPORTED_VERSIONS, WireVersion};
 use crate::{Nickname, PeerName, PeerUid};
 pub use absent::AbsentPeer;
-pub use counters::{PeerTraffic, ReceivedTraffic, SessionStatus, TunnelStatus};
+pub use counters::{OverdueKeys, PeerTraffic, ReceivedTraffic, SessionStatus, TunnelStatus};
 pub use flow_log::{FlowLogStatus, NamespaceConnections};
 pub use ipam::{AllocationStatus, IpamStatus, RemovalState, RemovedStatus, RingEntryStatus, ShareStatus};
 pub use membership::{InvitationState, InvitationStatus, MemberStatus, MembershipStatus, RevokedStatus};

@@ -84,7 +84,7 @@ pub enum Message {
     Offer(SessionOffer),
     /// Forwarded to one peer: a [`RoutedBody`].
     Routed(FrameUnicast),
-    /// Negotiates keys between two peers without a link. It is always sent inside [`Message::Routed`].
+    /// Negotiates the keys of an encrypted tunnel. Peers without a link send it inside [`Message::Routed`].
     Handshake(MeshHandshake),
     /// Prepares a link between two peers behind NAT. It is always sent inside [`Message::Routed`].
     Introduction(Introduction),

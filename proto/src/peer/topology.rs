@@ -78,7 +78,10 @@ impl Features {
     /// advertisements have this bit.
     pub const BEHIND_FIREWALL: Self = Self(1 << 21);
     /// Applies [`routes`](crate::routes) to its containers, and can be an exit node.
-    pub const ROUTES: Self = Self(1 << 23);
+    pub const ROUTES: Self = Self(1 << 22);
+    /// Negotiates and renews the keys of encrypted tunnels by a [`MeshHandshake`](super::MeshHandshake) on a
+    /// link, too. Two peers with this flag exchange no [`SessionOffer`](super::SessionOffer) on their link.
+    pub const RENEWAL: Self = Self(1 << 23);
 
     /// What every agent since 0.2.0 has. An agent without these features is refused.
     pub const REQUIRED: Self = Self::CHECKPOINTS

@@ -60,8 +60,8 @@ impl SessionOffer {
     }
 }
 
-/// Negotiates keys between two peers without a link, by TLS inside of [`FrameUnicast`](super::FrameUnicast)s.
-/// The receiver trusts only what TLS proves.
+/// Negotiates the keys of a session by TLS, on a link or inside of [`FrameUnicast`](super::FrameUnicast)s. The
+/// receiver trusts only what TLS proves.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshHandshake {
     /// A random number per attempt, chosen by the peer that begins it.
@@ -74,7 +74,7 @@ pub struct MeshHandshake {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HandshakeStep {
     /// Asks the receiver to begin an attempt. Only one of two peers may begin, and the other sends this when
-    /// it has no keys. [`MeshHandshake::attempt`] is ignored.
+    /// it needs new keys. [`MeshHandshake::attempt`] is ignored.
     Request,
     /// One flight of the TLS handshake.
     Flight {

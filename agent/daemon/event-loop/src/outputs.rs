@@ -69,6 +69,9 @@ impl EventLoop {
             Output::Handshake { from, message } => {
                 effects.push(Effect::Tunnel(DriverCommand::Handshake { from, message }));
             }
+            Output::LinkHandshake { link, message } => {
+                effects.push(Effect::Tunnel(DriverCommand::LinkHandshake { link, message }));
+            }
 
             Output::Query { from, id, text } => {
                 effects.push(Effect::Query(QueryEvent::Received { from, id, text }));

@@ -116,7 +116,7 @@ fn features(settings: &Settings, has_tun: bool) -> Features {
         (tunnels.allows(Method::FastDp), Features::FASTDP),
         (has_tun && tunnels.allows(Method::Sleeve), Features::SLEEVE),
         (has_tun && tunnels.allows(Method::Quic), Features::QUIC),
-        (has_tun && tunnels.allows_user_space(), Features::RELAY),
+        (has_tun && tunnels.allows_user_space(), Features::RELAY.with(Features::RENEWAL)),
         (settings.network.encrypt, Features::ENCRYPT),
         (settings.network.ipv6_prefix.is_some(), Features::IPV6),
         (dns_domain(settings).as_deref() == Some(DEFAULT_DOMAIN), Features::DEFAULT_DOMAIN),

@@ -1,7 +1,8 @@
-//! TLS with a peer that has no *link* (control connection) with this one. Other peers forward the messages.
+//! The TLS handshake that gives an encrypted tunnel its keys. Its messages travel on a *link* (control
+//! connection) with the peer, or other peers forward them.
 //!
 //! ```text
-//!   dialer (lower name)                                   other peer
+//!   initiator                                             other peer
 //!   connect: ClientHello ──────────────────────────────────> accept, read_flight
 //!   read_flight <───────────────── ServerHello … Finished ── write_flight
 //!   write_flight: Certificate … Finished, own offer ───────> read_flight: verified
@@ -57,7 +58,7 @@ pub enum HandshakeError {
     OtherProtocol,
     #[error("the other side sent an unexpected message")]
     UnexpectedMessage,
-    #[error("TLS through the mesh failed: {0}")]
+    #[error("the key exchange has failed: {0}")]
     Tls(rustls::Error),
     #[error(transparent)]
     ServerName(#[from] InvalidDnsNameError),
@@ -263,11 +264,6 @@ impl MeshTls {
             let Ok(1..) = self.tls.write_tls(&mut flight) else { break };
         }
         flight
-    }
-
-    /// Returns this end's offer.
-    pub const fn own(&self) -> &MeshOffer {
-        &self.own
     }
 
     /// Ends the handshake with the peer that must hold `key`.

@@ -116,6 +116,8 @@ pub enum Output {
     CloseSessions(PeerName),
     /// Pass a message from another peer's data plane to this peer's.
     Handshake { from: PeerName, message: MeshHandshake },
+    /// Like [`Self::Handshake`], for a message that a neighbour has sent on a link.
+    LinkHandshake { link: LinkId, message: MeshHandshake },
     /// Other nodes have these new pods. The API server may not know their addresses yet.
     PodAddresses(Vec<PodAddress>),
     /// Replace a peer's names and groups in the [`Directory`](weave_proto::peer::directory::Directory).

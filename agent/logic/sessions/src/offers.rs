@@ -1,5 +1,7 @@
-//! Exchanges session offers on links, and derives sessions from them. The data plane's driver calls this
-//! module.
+//! Exchanges session offers on links with agents before 0.6.0, and derives sessions from them.
+//!
+//! Such a session has no forward secrecy while its link lives, because the link keeps the secret that the keys
+//! come from. Newer agents use [`crate::handshakes`] instead.
 //!
 //! An *offer* names its sender's index, ciphers, number of queues and UDP port. The *index* is the random
 //! number by which a peer identifies the session in the records that it receives. The keys depend on the
@@ -52,7 +54,7 @@ const OFFER_INTERVAL: RetryInterval =
 /// so that no earlier pair can return. A peer needs a new index only when its tunnel device is removed.
 const MAX_USED_INDICES: usize = 256;
 
-/// A link whose TLS secret gives the keys of a session.
+/// A link on which keys are negotiated.
 #[derive(Debug, Clone, Copy)]
 pub struct KeyLink {
     /// The peer at the other end.
@@ -64,6 +66,14 @@ pub struct KeyLink {
     /// The peer's UDP port for links. `None` if the link uses TCP. Then no record is sent to the address by
     /// UDP.
     pub udp_port: Option<u16>,
+}
+
+impl KeyLink {
+    /// Returns where the peer receives records, if it offers this port.
+    pub(crate) fn remote(&self, offered_port: Option<u16>) -> RemoteAddress {
+        // The address of a link by TCP may be that of a proxy, so the offered port is of no use.
+        RemoteAddress::new(self.address, self.udp_port.and(offered_port))
+    }
 }
 
 /// What the caller must do about a peer's offer.
@@ -156,6 +166,10 @@ impl LinkOffers {
 
     pub fn peers(&self) -> BTreeSet<PeerName> {
         self.all.values().map(|entry| entry.link.peer).collect()
+    }
+
+    pub fn leading_to(&self, peer: PeerName) -> impl Iterator<Item = LinkId> {
+        self.all.iter().filter(move |(_, entry)| entry.link.peer == peer).map(|(&id, _)| id)
     }
 
     /// Returns a link that is up.
@@ -279,11 +293,9 @@ impl LinkOffers {
             return None;
         }
 
-        let KeyLink { peer, role, address, udp_port } = entry.link;
-        // The address of a link by TCP may be that of a proxy, so the offered port is of no use.
-        let port = if udp_port.is_some() { offer.udp_port() } else { None };
+        let KeyLink { peer, role, .. } = entry.link;
         let ends =
-            SessionEnds { peer, remote: RemoteAddress::new(address, port), role, own_index: indices.own };
+            SessionEnds { peer, remote: entry.link.remote(offer.udp_port()), role, own_index: indices.own };
         let negotiated = match ends.session(&offer, inputs) {
             Ok(negotiated) => negotiated,
             // The link has just gone down, which is no fault of the offers.

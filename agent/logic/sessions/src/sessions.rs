@@ -1,15 +1,14 @@
 //! Lists the open sessions, selects the one to send with to each peer, and closes old ones.
 //!
 //! ```text
-//!   link up ── offers exchanged ──> open ── authentic record received ──> confirmed
-//!                                    |                                        |
-//!   link down ───────────────────────┴────────> unlinked <────────────────────┘
-//!                                                  └── successor in use, or idle ──> closed
+//!   keys negotiated ──> open ── authentic record received ──> confirmed
+//!                        |                                        |
+//!   channel down, ───────┴────────> unlinked <────────────────────┘
+//!   or renewed                        └── successor in use, or idle ──> closed
 //! ```
 //!
-//! A session's keys come from the TLS secret of a link. Peers without a link *negotiate through the mesh*:
-//! other peers forward their TLS handshake. A session's *own index* is the number that this peer has chosen
-//! for it, and finds in received records.
+//! A session's keys are negotiated on a [`Channel`]: a link, or through the mesh. Its *own index* is the number
+//! that this peer has chosen for it, and finds in received records.
 //!
 //! A session outlives its link, because packets need no control connection. If there are several sessions
 //! with one peer, this order selects the one to send with:
@@ -27,12 +26,16 @@
 //! new secret reconnects before that.
 //!
 //! A session that was negotiated through the mesh never has a link. It becomes unlinked when its peer gets a
-//! link, leaves the mesh, negotiates a newer session, or no longer needs one.
+//! link, leaves the mesh, or no longer needs one.
+//!
+//! A renewal opens a *successor* on the same channel. The old session becomes unlinked only when the successor is
+//! confirmed, because the peer may have missed the end of the handshake.
 //!
 //! In a large mesh, some peers keep a session only while they have traffic (*on demand*).
 //! They may close or lose a session without notice. So packets to them are sent only in a session
 //! that [is live](Session::is_live). Otherwise they wait for a new one.
 
+mod key_age;
 mod session;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,11 +43,11 @@ use std::time::Instant;
 
 use weave_proto::PeerName;
 use weave_sleeve::session::SessionConfig;
-use weave_topology::LinkId;
 
+pub use self::key_age::{MAX_PACKET_AGE, MAX_SESSION_AGE, SessionCounts};
 pub use self::session::{CONFIRM_INTERVAL, SILENCE_TIMEOUT, Session};
-use crate::LinkEnd;
 use crate::address::RemoteAddress;
+use crate::{Channel, LinkEnd};
 
 /// The settings of a new session.
 #[derive(Debug, Clone, Copy)]
@@ -58,6 +61,9 @@ pub struct SessionSettings {
     pub remote: RemoteAddress,
     /// The negotiated parameters.
     pub config: SessionConfig,
+    /// The own index of the session that this one renews. What that one has learned about the peer's addresses
+    /// and ports, for example behind NAT, still holds.
+    pub predecessor: Option<u32>,
 }
 
 /// All open sessions, by the own index.
@@ -71,12 +77,11 @@ pub struct Sessions {
 }
 
 impl Sessions {
-    /// Adds a session with the keys of `link`. Without a link, they were negotiated through the mesh. It
-    /// replaces a session with the same own index.
-    pub fn open(&mut self, settings: SessionSettings, link: Option<LinkId>, now: Instant) {
+    /// Adds a session whose keys were negotiated on `channel`. It replaces a session with the same own index.
+    pub fn open(&mut self, settings: SessionSettings, channel: Channel, now: Instant) {
         self.last_number += 1;
         self.remove(settings.index);
-        self.all.insert(settings.index, Session::new(&settings, link, self.last_number, now));
+        self.all.insert(settings.index, Session::new(&settings, channel, self.last_number, now));
         self.by_peer.insert((settings.peer, settings.index));
     }
 
@@ -136,9 +141,22 @@ impl Sessions {
         self.all.values().map(|session| session.peer).collect()
     }
 
-    /// Marks the sessions of a link as unlinked.
-    pub fn link_down(&mut self, link: LinkId, end: LinkEnd, now: Instant) {
-        for session in self.all.values_mut().filter(|session| session.link() == Some(link)) {
+    /// Returns the own index of the session that a new one on `channel` would renew. A session that began with
+    /// another `remote` address is none.
+    pub fn predecessor(&self, channel: Channel, remote: RemoteAddress) -> Option<u32> {
+        let on_channel = self.all.iter().filter(|(_, session)| session.channel() == Some(channel));
+        let (&index, best) = on_channel.max_by_key(|(_, session)| session.rank())?;
+        (best.remote == remote).then_some(index)
+    }
+
+    /// Returns whether a newer session was negotiated on the channel of this one.
+    pub fn has_successor(&self, index: u32) -> bool {
+        self.get(index).is_some_and(|old| self.with_peer(old.peer).any(|(_, new)| new.succeeds(old)))
+    }
+
+    /// Marks the sessions of a channel as unlinked.
+    pub fn channel_down(&mut self, channel: Channel, end: LinkEnd, now: Instant) {
+        for session in self.all.values_mut().filter(|session| session.channel() == Some(channel)) {
             match end {
                 LinkEnd::Closed => session.unlink(now),
                 LinkEnd::SecretWithdrawn => session.withdraw_as_of_unlinking(now),
@@ -153,16 +171,20 @@ impl Sessions {
         }
     }
 
-    /// Marks a session as unlinked, and the secret that admitted its peer as no longer valid.
-    pub fn withdraw(&mut self, index: u32, now: Instant) {
+    /// Notes that an authentic record has just arrived in a session.
+    pub fn note_record(&mut self, index: u32, now: Instant) {
         if let Some(session) = self.all.get_mut(&index) {
-            session.withdraw_as_of_unlinking(now);
+            session.on_record(now);
         }
     }
 
-    /// Returns the own indices of a peer's sessions that are unlinked, or were negotiated through the mesh.
-    pub fn without_link(&self, peer: PeerName) -> Vec<u32> {
-        self.with_peer(peer).filter(|(_, session)| session.link().is_none()).map(|(index, _)| index).collect()
+    /// Notes which keys have encrypted packets. `counts` returns the counters for an own index.
+    pub fn update_key_ages(&mut self, counts: impl Fn(u32) -> Option<SessionCounts>, now: Instant) {
+        for (&index, session) in &mut self.all {
+            if let Some(counts) = counts(index) {
+                session.update_key_age(&counts, now);
+            }
+        }
     }
 
     /// Treats the unlinked sessions that `includes` selects as if their secret were withdrawn. Their
@@ -184,6 +206,7 @@ impl Sessions {
                 session.set_received(records, now);
             }
         }
+        self.unlink_renewed(now);
         self.note_replaced(now);
 
         let mut over = Vec::new();
@@ -192,6 +215,16 @@ impl Sessions {
             over.push(index);
         }
         over
+    }
+
+    /// Marks the sessions as unlinked that a successor has made needless.
+    fn unlink_renewed(&mut self, now: Instant) {
+        let is_renewed = |old: &Session| self.with_peer(old.peer).any(|(_, new)| new.supersedes(old, now));
+        let renewed: Vec<u32> =
+            self.all.iter().filter(|(_, old)| is_renewed(old)).map(|(&index, _)| index).collect();
+        for index in renewed {
+            self.unlink(index, now);
+        }
     }
 
     /// Notes for each unlinked session whether it is the one that is selected for its peer.

@@ -1,7 +1,7 @@
 //! Derives the keys of all queues and epochs from one shared secret, and encrypts with them.
 //!
 //! ```text
-//! exporter secret of the QUIC connection
+//! secret that the TLS handshake has exported
 //!   └ HKDF-Extract (salt "weave sleeve 1")
 //!       ├ HKDF-Expand "initiator to responder" + suite ─ chain key, epoch 0 ─ "next epoch" ─ epoch 1 ─ …
 //!       └ HKDF-Expand "responder to initiator" + suite ─ chain key, epoch 0 ─ …
@@ -15,9 +15,9 @@
 //!
 //! No two queues use the same key and nonce, because both the key and the nonce depend on the queue.
 //!
-//! Epochs limit the use of one key. They give no forward secrecy: a control connection keeps its exporter
-//! secret while it lives, and all epochs can be derived from that again. So a copy of an agent's memory reveals
-//! the traffic since the control connection began, and all that follows on it.
+//! A chain key reveals no earlier one. So once an epoch's keys are erased, nothing in memory decrypts its
+//! records, provided that the TLS connection which exported the secret is gone. All later epochs do follow from
+//! a chain key: only a new session ends that (`weave-sessions`).
 
 use aws_lc_rs::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, KeyType, Prk, Salt};
@@ -31,15 +31,18 @@ mod suite;
 const SECRET_LEN: usize = 32;
 const SALT: &[u8] = b"weave sleeve 1";
 
+/// How much of the stack is erased after a key was derived on it.
+const HKDF_STACK_LEN: usize = 16 * 1024;
+
 /// Where the counter begins in the nonce, after the queue.
 const NONCE_COUNTER_OFFSET: usize = size_of::<u32>();
 
-/// The role of a peer in the QUIC connection. The two directions have different keys.
+/// The role of a peer in the TLS handshake. The two directions have different keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// The peer that dialled.
+    /// The TLS client.
     Initiator,
-    /// The peer that accepted the connection.
+    /// The TLS server.
     Responder,
 }
 
@@ -63,7 +66,8 @@ impl Role {
 
 /// The key of one direction and epoch, from which the keys of the queues are derived.
 pub struct ChainKey {
-    secret: [u8; SECRET_LEN],
+    /// Boxed, so that moving the key leaves no copy behind.
+    secret: Box<[u8; SECRET_LEN]>,
     suite: Suite,
     epoch: u64,
 }
@@ -78,14 +82,16 @@ impl ChainKey {
     /// Derives the first chain key for the records that `sender` sends, from the secret that the connection
     /// has exported.
     pub fn first(exported: &[u8], sender: Role, suite: Suite) -> Self {
-        let root = Salt::new(HKDF_SHA256, SALT).extract(exported);
-        let secret = expand(&root, &[sender.label(), &[suite as u8]]);
+        let secret = erasing_stack::<HKDF_STACK_LEN, _>(|| {
+            let root = Salt::new(HKDF_SHA256, SALT).extract(exported);
+            Box::new(expand(&root, &[sender.label(), &[suite as u8]]))
+        });
         Self { secret, suite, epoch: 0 }
     }
 
     /// Derives the chain key of the next epoch.
     pub fn next_epoch(&self) -> Self {
-        let secret = expand(&self.prk(), &[b"next epoch"]);
+        let secret = erasing_stack::<HKDF_STACK_LEN, _>(|| Box::new(expand(&self.prk(), &[b"next epoch"])));
         Self { secret, suite: self.suite, epoch: self.epoch + 1 }
     }
 
@@ -96,20 +102,35 @@ impl ChainKey {
 
     /// Derives the key of a queue. Both peers derive the same: one encrypts with it, the other decrypts.
     pub fn queue_key(&self, queue: u8) -> QueueKey {
+        erasing_stack::<HKDF_STACK_LEN, _>(|| self.derive_queue_key(queue))
+    }
+
+    fn derive_queue_key(&self, queue: u8) -> QueueKey {
         let prk = self.prk();
-        let mut bytes: [u8; SECRET_LEN] = expand(&prk, &[b"key", &[queue]]);
+        let bytes: [u8; SECRET_LEN] = expand(&prk, &[b"key", &[queue]]);
         let mut iv: [u8; NONCE_LEN] = expand(&prk, &[b"iv", &[queue]]);
         for (byte, queue_byte) in iv.iter_mut().zip(u32::from(queue).to_be_bytes()) {
             *byte ^= queue_byte;
         }
-        let key = QueueKey { cipher: cipher(self.suite, &bytes), iv };
-        bytes.zeroize();
-        key
+        QueueKey { cipher: cipher(self.suite, &bytes), iv }
     }
 
     fn prk(&self) -> Prk {
-        Prk::new_less_safe(HKDF_SHA256, &self.secret)
+        Prk::new_less_safe(HKDF_SHA256, &*self.secret)
     }
+}
+
+/// Calls `work`, and then erases `LEN` bytes of the stack, where it may have left copies of secrets.
+pub fn erasing_stack<const LEN: usize, T>(work: impl FnOnce() -> T) -> T {
+    // Inlined work would keep its secrets in the caller's frame, which is not erased.
+    #[inline(never)]
+    fn call<T>(work: impl FnOnce() -> T) -> T {
+        work()
+    }
+
+    let result = call(work);
+    zeroize::zeroize_stack::<LEN>();
+    result
 }
 
 struct OutputLen(usize);

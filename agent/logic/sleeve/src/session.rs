@@ -1,7 +1,7 @@
 //! Replaces the keys of a session, without a message and without losing a record.
 //!
-//! A session belongs to one TLS connection: a link, or a handshake through the mesh. Both peers derive the
-//! same sequence of keys for each direction from the connection's exported secret ([`crate::keys`]). The
+//! A session belongs to one TLS handshake. Both peers derive the same sequence of keys for each direction from
+//! the secret that it has exported ([`crate::keys`]). The
 //! lifetime of a key is an **epoch**. The sender starts a new epoch on its own. The receiver always has the
 //! key of the next epoch, so it can decrypt the first record at once. In names, *seal* means encrypt and
 //! *open* means decrypt.
@@ -15,7 +15,7 @@
 //!   received. A new epoch starts only when the peer has confirmed the current one. Without a confirmation,
 //!   the sender keeps the key until its hard limit, and then stops.
 //! * **The receiver keeps the previous key for a while**, for records that arrive late.
-//! * **A new connection has a new session.** The old session can still decrypt until its owner drops it. A
+//! * **A new handshake has a new session.** The old session can still decrypt until its owner drops it. A
 //!   peer sends with the new session only after the other one has reported its receiver index. The other one
 //!   is then ready to decrypt.
 //!
@@ -29,8 +29,7 @@ use std::time::{Duration, Instant};
 use crate::keys::{ChainKey, QueueKey, Role, Suite};
 use crate::sealing_key::{KeyId, SealingKey};
 
-/// The age at which a key is replaced. A key that reaches its limit of records is replaced earlier. The new key
-/// is derived without a key exchange, so this gives no forward secrecy ([`crate::keys`]).
+/// The age at which a key is replaced. A key that reaches its limit of records is replaced earlier.
 pub const REKEY_AFTER: Duration = Duration::from_secs(120);
 
 /// How long the previous epoch's keys are kept after the first record of a new epoch. Records are not delayed
@@ -40,7 +39,7 @@ pub const OLD_EPOCH_LIFETIME: Duration = Duration::from_secs(10);
 /// What the two peers have agreed on.
 #[derive(Debug, Clone, Copy)]
 pub struct SessionConfig {
-    /// This peer's role in the QUIC connection.
+    /// This peer's role in the TLS handshake.
     pub role: Role,
     /// The AEAD cipher.
     pub suite: Suite,
@@ -50,9 +49,6 @@ pub struct SessionConfig {
     pub receive_queues: NonZeroU8,
     /// The number that the other peer has chosen for the session.
     pub remote_index: u32,
-    /// The length that no record of the session ever exceeds. With long records, a key is replaced after fewer of
-    /// them.
-    pub record_len: usize,
 }
 
 /// The keys that encrypt the records of an epoch.
@@ -145,7 +141,7 @@ impl Session {
     /// Handles the number of records that were encrypted in the current epoch, in the queue that has the
     /// most.
     pub fn handle_sealed(&mut self, records: u64, now: Instant) {
-        if records >= self.config.suite.record_limit(self.config.record_len) {
+        if records >= self.config.suite.record_limit() {
             self.rekey_if_confirmed(now);
         }
     }
@@ -168,6 +164,11 @@ impl Session {
     /// Returns the epoch of the records that this peer sends.
     pub const fn sending_epoch(&self) -> u64 {
         self.sending.epoch()
+    }
+
+    /// Returns the newest epoch of this peer's records that the other peer has confirmed, or 0.
+    pub const fn confirmed_epoch(&self) -> u64 {
+        if self.confirmed { self.sending.epoch() } else { self.sending.epoch().saturating_sub(1) }
     }
 
     /// Returns the low byte of the newest received epoch: the field `confirmed` of the records that this peer
@@ -195,9 +196,9 @@ impl Session {
 
     fn output_sealing_keys(&mut self) {
         let epoch = self.sending.epoch();
-        let SessionConfig { suite, send_queues, remote_index, record_len, .. } = self.config;
+        let SessionConfig { suite, send_queues, remote_index, .. } = self.config;
         // The key should be replaced at half of the cipher's hard limit. The rest is for a late confirmation.
-        let end = suite.record_limit(record_len) * 2;
+        let end = suite.record_limit() * 2;
         let mut keys = Vec::with_capacity(send_queues.get().into());
         for queue in 0..send_queues.get() {
             let id = KeyId { receiver: remote_index, queue, epoch: low_byte(epoch) };

@@ -170,6 +170,8 @@ pub enum Output {
     Space(IpamUnicast),
     /// A peer without a link has sent a message to this peer's data plane.
     Handshake { from: PeerName, message: MeshHandshake },
+    /// A neighbour has sent a message to this peer's data plane on their link.
+    LinkHandshake { link: LinkId, message: MeshHandshake },
     /// A peer asks whether the Kubernetes cluster has stored the owner of some pod addresses, or confirms it.
     RosterCheck { from: PeerName, check: RosterCheck },
     /// A member has sent a request for the admin node, or that node has denied one.

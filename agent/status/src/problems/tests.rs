@@ -463,3 +463,24 @@ fn unanswered_dial_is_the_cause_whatever_its_text_says() {
     assert_eq!(detail.unwrap(), "no answer on UDP 6783 from 10.0.0.9; waiting; full disk");
     assert!(remedy.unwrap().starts_with("open UDP 6783"));
 }
+
+#[test]
+fn overdue_keys_are_named_with_their_age_and_reason() {
+    use weave_proto::local::status::{OverdueKeys, TunnelStatus};
+
+    for (age_minutes, age) in [(61, "61 minutes"), (179, "2 hours"), (3 * 24 * 60, "3 days")] {
+        let mut nickname = String::new();
+        let problems = problems_after(|status| {
+            let peer = &status.router.peers[1];
+            nickname = peer.nickname.to_string();
+            let overdue_keys =
+                [(peer.name, OverdueKeys { age_minutes, reason: NO_ANSWER.to_owned() })].into();
+            status.tunnels = Some(TunnelStatus { overdue_keys, ..TunnelStatus::default() });
+        });
+        let [problem] = &problems[..] else { panic!("{problems:?}") };
+        assert!(
+            problem.ends_with(&format!("overdue for renewal: {nickname} (keys are {age} old: no answer)")),
+            "{problem}"
+        );
+    }
+}

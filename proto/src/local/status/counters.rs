@@ -29,10 +29,23 @@ pub struct TunnelStatus {
     /// The counters by peer. Peers without packets and drops are left out.
     #[serde(default)]
     pub peers: BTreeMap<PeerName, PeerTraffic>,
+    /// The peers whose packets are encrypted with keys that should have been replaced.
+    #[serde(default)]
+    pub overdue_keys: BTreeMap<PeerName, OverdueKeys>,
+}
+
+/// Keys of an encrypted tunnel that are still in use, because they could not be renewed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct OverdueKeys {
+    /// How old the keys are, in whole minutes.
+    pub age_minutes: u64,
+    /// Why they were not renewed.
+    pub reason: String,
 }
 
 impl TunnelStatus {
-    /// The reason for records of a session that the agent does not have. Some are normal when agents start,
+    /// The reason for records of a session that the agent does not have. Some are normal at each key exchange,
     /// because one of two peers has a new session first.
     pub const UNKNOWN_SESSION: &str = "unknown session";
     /// The reason for records that a relay cannot forward, because it has no path to their destination.

@@ -35,7 +35,6 @@ fuzz_target!(|input: (u16, &[u8])| {
         send_queues: one,
         receive_queues: one,
         remote_index: 1,
-        record_len: datagram_len,
     };
     let mut session = Session::new(config, &[1; 32], Instant::now());
     let epoch = std::iter::from_fn(|| session.poll_output())

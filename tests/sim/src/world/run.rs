@@ -196,6 +196,7 @@ impl World {
             | Output::CloseSessions(_)
             | Output::Resolve(_)
             | Output::Offer { .. }
+            | Output::LinkHandshake { .. }
             | Output::Notify(_) => {}
         }
     }

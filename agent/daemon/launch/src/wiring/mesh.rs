@@ -250,6 +250,7 @@ fn driver_command(event: &PeerEvent) -> Option<DriverCommand> {
             is_tcp: up.is_tcp,
             peer: up.hello.name,
             key: up.key,
+            features: up.hello.features,
         }),
         PeerEvent::LinkDown { link, reason } => {
             let is_withdrawn = reason.refusal_code() == Some(RefusalCode::SecretWithdrawn);

@@ -28,7 +28,7 @@ impl Driver {
     fn build_engine_peers(&mut self) -> Vec<PeerConfig> {
         let relay_paths: BTreeMap<PeerName, Path> =
             self.table.relay_routes.iter().map(|route| (route.peer, route.path)).collect();
-        let mut names = self.session_peers();
+        let mut names = self.sessions.peers();
         for route in &self.table.routes {
             if route.path.is_encrypted() {
                 names.insert(route.peer);
@@ -61,16 +61,11 @@ impl Driver {
     /// Returns the session for packets to a peer. `None` if they cannot be sent now. Those to an on-demand
     /// peer then wait in the engine.
     fn send_via(&self, peer: PeerName, egress: Egress, now: Instant) -> Option<SendVia> {
-        let (index, session) = self.sessions.session_for(peer)?;
-        if egress == Egress::Udp && !session.accepts_udp() {
+        let route = self.table.route(peer);
+        let is_on_demand = route.is_some_and(|route| route.is_on_demand);
+        let (index, session) = self.sessions.session_for_packets(peer, is_on_demand, now)?;
+        if (egress == Egress::Udp && !session.accepts_udp()) || route.is_some_and(|route| route.awaits_path) {
             return None;
-        }
-        if let Some(route) = self.table.route(peer) {
-            // An on-demand peer closes idle sessions, so it may have dropped the keys of a silent one.
-            let may_lack_keys = route.is_on_demand && !session.is_live(now);
-            if may_lack_keys || route.awaits_path {
-                return None;
-            }
         }
         Some(SendVia { session: index, egress })
     }

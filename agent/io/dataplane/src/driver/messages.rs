@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use weave_paths::{ForwardingTable, Method, Probe, ProbeReply, TransportEvent};
 use weave_proto::local::status::{SessionStatus, TunnelStatus};
-use weave_proto::peer::{MeshHandshake, Message, SessionOffer};
+use weave_proto::peer::{Features, MeshHandshake, Message, SessionOffer};
 use weave_proto::{PeerKey, PeerName};
 use weave_router::UnlinkedPeer;
 use weave_sessions::LinkEnd;
@@ -29,6 +29,8 @@ pub enum DriverCommand {
         peer: PeerName,
         /// The peer's authenticated key.
         key: PeerKey,
+        /// What the peer's agent supports.
+        features: Features,
     },
     /// A link is down.
     LinkDown {
@@ -37,7 +39,7 @@ pub enum DriverCommand {
         /// Why it has ended.
         end: LinkEnd,
     },
-    /// A peer has sent an offer for a session with the keys of a link.
+    /// An older agent has sent an offer for a session with the keys of a link.
     Offer {
         /// The link.
         link: LinkId,
@@ -54,6 +56,13 @@ pub enum DriverCommand {
     Handshake {
         /// The sender. Not authenticated.
         from: PeerName,
+        /// A step of the handshake.
+        message: MeshHandshake,
+    },
+    /// The data plane of a neighbour has sent a message on their link.
+    LinkHandshake {
+        /// The link.
+        link: LinkId,
         /// A step of the handshake.
         message: MeshHandshake,
     },

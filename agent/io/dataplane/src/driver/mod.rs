@@ -2,20 +2,16 @@
 //!
 //! ```text
 //!   links up, down ──> ┌────────┐ ── sessions, peers ──> engine (sleeve) <── records ──> UDP 6785
-//!   offers         <─> │ driver │ ── probes, answers ─> engine, prober  <── frames  ──> weave-vx
+//!   handshakes     <─> │ driver │ ── probes, answers ─> engine, prober  <── frames  ──> weave-vx
 //!   probes, table  ──> │        │
 //!   events         <── └────────┘
 //! ```
 //!
 //! The *engine* is the threads that encrypt and move packets. The *prober* sends and receives probes on the
-//! VXLAN device. An *offer* has one peer's parameters for a session, and a session opens when both peers have
-//! sent one. An *on-demand* peer gets a session only while it has traffic.
+//! VXLAN device. An *on-demand* peer gets a session only while it has traffic.
 //!
-//! Peers without a link negotiate keys through the mesh ([`mesh_handshakes`]). The router passes these
-//! messages on.
-//!
-//! If there are several sessions with one peer, the driver selects the one to send with ([`Sessions`]). It
-//! answers probes at once, without the router.
+//! [`weave_sessions::manager`] decides which sessions exist, and which one to send with ([`sessions`]). The router
+//! passes its messages on. The driver answers probes at once, without the router.
 //!
 //! **One task** runs [`Driver::run`]. It can be cancelled at any `await`: the engine stops with it, and the
 //! next agent reports everything again. When idle, the task wakes at each [`TICK`] if there are sessions,
@@ -23,9 +19,6 @@
 //! wake.
 
 mod engine_peers;
-mod link_sessions;
-mod mesh_handshakes;
-mod mesh_sessions;
 mod messages;
 mod offload_rounds;
 mod offload_test;
@@ -34,6 +27,7 @@ mod probes;
 mod publish;
 mod quic;
 mod received_probes;
+mod sessions;
 mod stats;
 mod traffic;
 mod transport_state;
@@ -56,20 +50,23 @@ use weave_paths::{ForwardingTable, Transport, TransportEvent};
 use weave_peer::{DataConnectionEvent, LinkKeys, MeshTrust};
 use weave_probes::frame::ReceivedProbe;
 use weave_proto::PeerName;
+use weave_proto::peer::{Features, MeshHandshake};
 use weave_reporting::notes::{Notes, ProblemKind};
+use weave_sessions::Channel;
 pub use weave_sessions::LinkEnd;
-use weave_sessions::offers::{KeyLink, LinkOffers};
+use weave_sessions::manager::{NewLink, PeerOffer, SessionManager};
+use weave_sessions::offers::KeyLink;
 use weave_sessions::quic_connector::{ControlLink, QuicConnector};
-use weave_sessions::sessions::{CONFIRM_INTERVAL, Sessions};
+use weave_sessions::sessions::CONFIRM_INTERVAL;
 use weave_sleeve::keys::Role;
 use weave_topology::Direction;
 
-use self::mesh_handshakes::MeshHandshakes;
 pub use self::messages::{DataplaneStats, DriverCommand, DriverEvent};
 use self::offload_test::OffloadTests;
 use self::probes::PendingProbe;
 pub use self::quic::QuicDialer;
 use self::quic::TunnelConnection;
+use self::sessions::Handshake;
 use self::stats::StatsReporter;
 pub use self::stats::tunnel_status;
 use self::traffic::Traffic;
@@ -107,9 +104,9 @@ pub struct DriverSettings {
 pub struct PeerServices {
     /// The address of the links' socket.
     pub link_address: SocketAddr,
-    /// Exports secrets from the TLS sessions of links.
+    /// Exports secrets from the TLS sessions of links, for older agents.
     pub keys: LinkKeys,
-    /// Authenticates peers without a link.
+    /// Runs the handshakes that give sessions their keys.
     pub trust: MeshTrust,
     /// Opens QUIC connections for packets. `None` if the method `quic` is disabled.
     pub quic: Option<QuicDialer>,
@@ -122,11 +119,10 @@ pub struct Driver {
     tunnel: Result<Tunnel, Arc<TunnelError>>,
     link_address: SocketAddr,
     keys: LinkKeys,
+    trust: MeshTrust,
     commands: mpsc::UnboundedReceiver<DriverCommand>,
     events: mpsc::UnboundedSender<DriverEvent>,
-    links: LinkOffers,
-    mesh_handshakes: MeshHandshakes,
-    sessions: Sessions,
+    sessions: SessionManager<Handshake>,
     /// `None` if the method `quic` is disabled.
     quic: Option<QuicDialer>,
     quic_connector: QuicConnector<TunnelConnection>,
@@ -180,7 +176,7 @@ impl Driver {
         let tunnel =
             tunnel.and_then(|tunnel| tunnel.with_link_port(&settings, link_address).map_err(Arc::new));
         let probers = VxlanProbers::new(settings.name);
-        let mesh_handshakes = MeshHandshakes::new(settings.name, trust);
+        let sessions = SessionManager::new(settings.name);
         let first_nonce = u64::from_ne_bytes(weave_os::random::random_bytes());
 
         Self {
@@ -189,11 +185,10 @@ impl Driver {
             tunnel,
             link_address,
             keys,
+            trust,
             commands,
             events,
-            links: LinkOffers::default(),
-            mesh_handshakes,
-            sessions: Sessions::default(),
+            sessions,
             quic,
             quic_connector: QuicConnector::default(),
             probers,
@@ -260,7 +255,7 @@ impl Driver {
             () = underlay_change => Wake::UnderlayChanged,
             peers = self.vxlan_traffic.next_sample(notes) => Wake::Traffic(peers),
             event = quic_event => event.map_or(Wake::QuicListenerEnded, Wake::QuicConnection),
-            () = self.mesh_handshakes.trust_changed() => Wake::SecretsChanged,
+            () = self.trust.changed() => Wake::SecretsChanged,
             () = round => Wake::OffloadRound,
             () = tick => Wake::Tick,
         }
@@ -268,17 +263,16 @@ impl Driver {
 
     /// Returns when [`Self::on_tick`] is due. `None` if there is nothing to check.
     fn next_tick(&self) -> Option<Instant> {
-        // Handshakes travel over links, so none needs a tick while there is no link.
-        let is_idle = self.tunnel.is_err() || (self.sessions.is_empty() && self.links.is_empty());
+        let is_idle = self.tunnel.is_err() || self.sessions.is_idle();
         if is_idle && self.table.vteps.is_empty() {
             return None;
         }
-        let tick = if self.sessions.has_unconfirmed() {
+        let tick = if self.sessions.open_sessions().has_unconfirmed() {
             self.last_tick + CONFIRM_INTERVAL
         } else {
             align(self.last_tick + TICK)
         };
-        match self.mesh_handshakes.next_due() {
+        match self.sessions.next_handshake() {
             Some(handshake) if self.tunnel.is_ok() => Some(tick.min(handshake)),
             Some(_) | None => Some(tick),
         }
@@ -297,17 +291,39 @@ impl Driver {
     fn handle_command(&mut self, command: DriverCommand) {
         let now = Instant::now();
         match command {
-            DriverCommand::LinkUp { link, direction, addr, is_tcp, peer, key } => {
+            DriverCommand::LinkUp { link: id, direction, addr, is_tcp, peer, key, features } => {
                 let role = role(direction);
                 let udp_port = if is_tcp { None } else { Some(addr.port()) };
-                self.quic_connector.link_up(link, peer, ControlLink { addr, key, role, since: now });
-                self.on_link_up(link, KeyLink { peer, role, address: addr.ip(), udp_port }, now);
+                self.quic_connector.link_up(id, peer, ControlLink { addr, key, role, since: now });
+                self.underlay.invalidate_one(addr.ip());
+                let link = KeyLink { peer, role, address: addr.ip(), udp_port };
+                let new = NewLink { id, link, key, renews_keys: features.has(Features::RENEWAL) };
+                self.update_sessions(|sessions, env, now| sessions.handle_link_up(new, env, now));
+                self.mark_dirty();
             }
-            DriverCommand::LinkDown { link, end } => self.on_link_down(link, end, now),
-            DriverCommand::Offer { link, peer, offer } => self.on_offer(link, peer, offer),
-            DriverCommand::UnlinkedPeers(unlinked) => self.on_unlinked_peers(unlinked),
-            DriverCommand::CloseSessions(peer) => self.close_sessions(peer),
-            DriverCommand::Handshake { from, message } => self.on_handshake(from, &message),
+            DriverCommand::LinkDown { link, end } => {
+                self.sessions.handle_link_down(link, end, now);
+                self.quic_connector.link_down(link, end, now);
+                self.run_quic_actions(now);
+                self.mark_dirty();
+            }
+            DriverCommand::Offer { link, peer, offer } => {
+                self.update_sessions(|sessions, env, now| {
+                    sessions.handle_offer(PeerOffer { link, peer, offer }, env, now);
+                });
+                self.mark_dirty();
+            }
+            DriverCommand::UnlinkedPeers(peers) => {
+                self.update_sessions(|sessions, env, now| sessions.handle_unlinked_peers(peers, env, now));
+                self.mark_dirty();
+            }
+            DriverCommand::CloseSessions(peer) => {
+                self.update_sessions(|sessions, _, _| sessions.handle_peer_removed(peer));
+            }
+            DriverCommand::Handshake { from, message } => self.on_handshake(Channel::Mesh(from), &message),
+            DriverCommand::LinkHandshake { link, message } => {
+                self.on_handshake(Channel::Link(link), &message)
+            }
             DriverCommand::Probe(probe) => self.send_probe(probe),
             DriverCommand::Table(table) => {
                 self.table = table;
@@ -317,11 +333,15 @@ impl Driver {
         }
     }
 
-    fn close_sessions(&mut self, peer: PeerName) {
-        let Ok(tunnel) = &self.tunnel else { return };
-        for index in self.sessions.remove_peer(peer) {
-            tunnel.engine.close_session(index);
-        }
+    fn on_handshake(&mut self, channel: Channel, message: &MeshHandshake) {
+        self.update_sessions(|sessions, env, now| sessions.handle_handshake(channel, message, env, now));
+    }
+
+    fn on_secrets_changed(&mut self) {
+        let table = Arc::clone(&self.table);
+        self.update_sessions(|sessions, env, now| {
+            sessions.handle_secrets_changed(|peer| table.is_on_demand(peer), env, now);
+        });
         self.mark_dirty();
     }
 
@@ -330,7 +350,11 @@ impl Driver {
             Event::Probe { peer, session, from, content } => {
                 self.on_session_probe(peer, session, from, &content)
             }
-            Event::Demand(peer) => self.on_demand(peer),
+            Event::Demand(peer) => {
+                // The router then adds the peer to those that negotiate keys through the mesh.
+                self.emit(DriverEvent::Traffic(vec![peer]));
+                self.sessions.handle_demand(peer, Instant::now());
+            }
             Event::Roamed { peer, to } => {
                 tracing::info!(%peer, %to, "peer has changed its address");
                 self.emit(DriverEvent::Roamed(peer, to.ip().to_canonical()));
@@ -341,34 +365,20 @@ impl Driver {
         }
     }
 
-    /// Does the periodic work: epochs, idle sessions, repeated offers and key confirmations, the underlay's
-    /// MTU.
+    /// Does the periodic work: epochs, sessions, QUIC connections, the underlay's MTU.
     fn on_tick(&mut self) {
         let now = Instant::now();
         self.last_tick = now;
         self.sample_traffic(now);
         self.report_stats(now);
-        self.expire_sessions(now);
-
-        for index in self.sessions.take_due_confirmations(now) {
-            self.send_key_confirmation(index);
+        if let Ok(Tunnel { engine, .. }) = &self.tunnel {
+            engine.on_tick(now);
         }
-        self.send_offers(now);
+        self.update_sessions(|sessions, env, now| sessions.handle_tick(env, now));
         self.run_quic_actions(now);
-        self.start_handshakes(now);
 
         self.refresh_underlay_if_due(now);
         self.mark_dirty();
-    }
-
-    /// Changes the keys that are due, and closes the sessions that are over.
-    fn expire_sessions(&mut self, now: Instant) {
-        let Ok(Tunnel { engine, .. }) = &self.tunnel else { return };
-        engine.on_tick(now);
-        let received = |index| Some(engine.session_counts(index)?.opened_records);
-        for index in self.sessions.expire(received, now) {
-            engine.close_session(index);
-        }
     }
 
     /// Forgets the cached MTUs from time to time, and the offload tests of peers without a route.
@@ -385,18 +395,13 @@ impl Driver {
     /// unencrypted, because the device's routes are gone, too.
     fn on_device_lost(&mut self) {
         tracing::warn!(device = names::TUN, "tunnel device was removed; creating it again");
-        let now = Instant::now();
-        self.sessions.clear();
         self.quic_connector.clear();
         self.engine_peers.clear();
-        self.mesh_handshakes.reset(now);
         self.restart_tunnel();
 
         self.apply_udp_offload();
-        // Creating the device may have waited for the kernel's lock for devices.
-        let now = Instant::now();
-        self.reopen_link_sessions(now);
-        self.run_quic_actions(now);
+        self.update_sessions(|sessions, env, now| sessions.handle_keys_lost(env, now));
+        self.run_quic_actions(Instant::now());
         self.mark_dirty();
     }
 
@@ -454,8 +459,4 @@ async fn or_pending<T>(future: Option<impl Future<Output = T>>) -> T {
         Some(future) => future.await,
         None => std::future::pending().await,
     }
-}
-
-fn random_index() -> u32 {
-    u32::from_ne_bytes(weave_os::random::random_bytes())
 }

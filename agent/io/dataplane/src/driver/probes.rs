@@ -3,10 +3,11 @@
 //! A *key confirmation* is a record that only shows the peer that this node has the keys of a new session. A
 //! session is *confirmed* once a record has arrived in it.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use weave_paths::{Method, Path, Probe, Via};
-use weave_probes::packet::{Kind, Padding, ProbePacket};
+use weave_probes::packet::{Kind, PROBE_LEN, Padding, ProbePacket};
 use weave_proto::PeerName;
 use weave_sessions::ports::{Port, PortChoice};
 
@@ -81,7 +82,7 @@ impl Driver {
         let Some(vtep) = self.table.vteps.iter().find(|vtep| vtep.peer == peer) else { return false };
         let prober = self.probers.towards(vtep.underlay);
         // A padded probe tests the MTU, so it must arrive whole. Routers fragment only IPv4.
-        let sent = if padding != Padding::None && vtep.underlay.is_ipv4() {
+        let sent = if padding.total_len() > PROBE_LEN && vtep.underlay.is_ipv4() {
             prober.send_unfragmented(peer, (vtep.underlay, self.settings.vxlan_port).into(), packet, padding)
         } else {
             prober.send(peer, packet, padding)
@@ -132,7 +133,7 @@ impl Driver {
 
     /// Sends a key confirmation in a session, over every transport that may reach the peer.
     pub(super) fn send_key_confirmation(&self, index: u32) {
-        let Some(session) = self.sessions.get(index) else { return };
+        let Some(session) = self.sessions.open_sessions().get(index) else { return };
         let confirmation = ProbePacket::KEY_CONFIRMATION;
 
         // If this confirmation is lost, the next one serves as well.
@@ -142,7 +143,12 @@ impl Driver {
         if let Some(quic) = self.quic_connection(session.peer) {
             self.send_in_session(index, &Egress::Quic(quic.clone()), confirmation, Padding::None);
         }
-        for &relay in self.mesh_handshakes.relays(session.peer) {
+        let mut relays: BTreeSet<PeerName> = self.sessions.relays(session.peer).iter().copied().collect();
+        // A peer with a link may need a relay, too.
+        if let Some(Via::Relay(relay)) = self.table.route(session.peer).map(|route| route.path.via) {
+            relays.insert(relay);
+        }
+        for relay in relays {
             self.send_in_session(index, &Egress::Relay(relay), confirmation, Padding::None);
         }
     }

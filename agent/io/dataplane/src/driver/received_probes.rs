@@ -76,15 +76,9 @@ impl Driver {
 
     /// Confirms a session at once if it has received its first record, or the first one after a silence.
     fn confirm_if_first_record(&mut self, peer: PeerName, session: u32) {
-        // Packets to an on-demand peer wait while its session is silent.
-        let was_silent = self.sessions.get(session).is_some_and(|session| !session.is_live(Instant::now()));
-        let packets_may_wait = was_silent && self.table.is_on_demand(peer);
-        if !self.sessions.is_confirmed(session) || packets_may_wait {
-            // The tick finds the record in the engine's counters, and marks the session as confirmed.
-            self.on_tick();
-            // The peer may have opened the session only now, and missed all records so far. Its packets wait
-            // for one.
-            self.send_key_confirmation(session);
+        let is_on_demand = self.table.is_on_demand(peer);
+        if self.update_sessions(|sessions, _, now| sessions.handle_probe(session, is_on_demand, now)) {
+            self.mark_dirty();
             self.repeat_recent_probes(peer);
         }
     }

@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
-use weave_proto::local::status::{PeerTraffic, SessionStatus, TunnelStatus};
+use weave_proto::local::status::{OverdueKeys, PeerTraffic, SessionStatus, TunnelStatus};
+use weave_sessions::sessions::SessionCounts;
 
 use super::{DataplaneStats, Driver, DriverEvent, Tunnel};
-use crate::sleeve::{CountersSnapshot, SessionCounts};
+use crate::sleeve::CountersSnapshot;
 
 /// Time between two reports. Prometheus typically reads the metrics every 15 s.
 const REPORT_INTERVAL: Duration = Duration::from_secs(10);
@@ -26,14 +27,19 @@ impl Driver {
         }
 
         let mut sessions = BTreeMap::new();
-        for peer in self.sessions.peers() {
+        for peer in self.sessions.open_sessions().peers() {
             let Some((session, _)) = self.sessions.session_for(peer) else { continue };
             let Some(counts) = engine.session_counts(session) else { continue };
             let SessionCounts { sealed_records, opened_records, sending_epoch, .. } = counts;
             sessions.insert(peer, SessionStatus { sealed_records, opened_records, rekeys: sending_epoch });
         }
 
-        let tunnels = tunnel_status(&engine.counters(), &engine.peer_counters());
+        let mut tunnels = tunnel_status(&engine.counters(), &engine.peer_counters());
+        for (peer, overdue) in self.sessions.overdue_keys(now) {
+            let keys =
+                OverdueKeys { age_minutes: overdue.age.as_secs() / 60, reason: overdue.reason.to_string() };
+            tunnels.overdue_keys.insert(peer, keys);
+        }
         let counted = DataplaneStats { tunnels, sessions };
         if let Some(report) = self.stats_reporter.next_report(counted, now) {
             self.emit(DriverEvent::Stats(Box::new(report)));
@@ -89,6 +95,7 @@ pub fn tunnel_status(count: &CountersSnapshot, peers: &BTreeMap<PeerName, Counte
         relayed_frames: count.relayed,
         drops: by_name(drops(count)),
         peers: by_peer,
+        overdue_keys: BTreeMap::new(),
         fallbacks: by_name([
             ("sent one by one", count.unsegmented_batches),
             ("cut for the device", count.device_splits),

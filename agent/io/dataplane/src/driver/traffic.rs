@@ -10,10 +10,10 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
+use weave_sessions::sessions::SessionCounts;
 
 use super::vxlan_traffic::SAMPLE_INTERVAL;
 use super::{Driver, DriverEvent};
-use crate::sleeve::SessionCounts;
 
 /// How much earlier a sample may be taken if the driver is awake anyway.
 const MAX_ADVANCE: Duration = Duration::from_millis(300);
@@ -46,7 +46,7 @@ impl Driver {
         self.vxlan_traffic.request_sample(self.table.vteps.len());
 
         let engine = self.tunnel.as_ref().ok().map(|tunnel| &tunnel.engine);
-        let sessions = self.sessions.all().filter_map(|(index, peer)| {
+        let sessions = self.sessions.open_sessions().all().filter_map(|(index, peer)| {
             let counts = engine?.session_counts(index)?;
             Some(SessionSample { index, peer, counts })
         });

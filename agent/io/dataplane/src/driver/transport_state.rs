@@ -4,20 +4,20 @@
 //! says whether this node can send to a peer by it, and up to which packet size. Probes then find out whether
 //! the packets arrive. [`super::vxlan_state`] makes the same events for `fastdp`.
 
-use std::collections::BTreeSet;
-
 use weave_paths::{Method, Transport, TransportEvent};
 use weave_proto::PeerName;
-use weave_sessions::offers::NegotiationError;
+use weave_sessions::manager::NoSession;
 use weave_sessions::quic_connector::NoConnection;
 use weave_sleeve::header::OVERHEAD;
+use weave_sleeve::relay::RELAY_LEN;
 
+use super::underlay_mtu::FALLBACK_MAX_PACKET;
 use super::{Driver, DriverEvent};
 
 impl Driver {
     /// Reports the encrypted transports of all peers that have a session or can get one.
     pub(super) fn report_session_peers(&mut self) {
-        let with_session = self.session_peers();
+        let with_session = self.sessions.peers();
         for &peer in &with_session {
             self.report_encrypted_transports(peer);
         }
@@ -40,25 +40,23 @@ impl Driver {
         Some(self.underlay.max_packet(address))
     }
 
-    /// Returns the peers that have a session or can get one.
-    pub(super) fn session_peers(&self) -> BTreeSet<PeerName> {
-        let mut peers = self.links.peers();
-        peers.extend(self.sessions.peers());
-        peers.extend(self.mesh_handshakes.peers());
-        peers
+    /// Returns the largest packet that fits into a relayed record to a peer, by the MTU towards the best
+    /// relay. Without a session to any relay, it assumes the MTU of the direct path, `max_direct`.
+    fn max_relayed_packet(&mut self, peer: PeerName, max_direct: Option<u32>) -> u32 {
+        let mut max_to_relay = None;
+        for &relay in self.sessions.relays(peer) {
+            let Some((_, session)) = self.sessions.session_for(relay) else { continue };
+            let max_packet = self.underlay.max_packet(session.remote.to_socket_addr().ip());
+            max_to_relay = max_to_relay.max(Some(max_packet));
+        }
+        let max_packet = max_to_relay.or(max_direct).unwrap_or(FALLBACK_MAX_PACKET);
+        max_packet.saturating_sub(RELAY_LEN as u32)
     }
 
     fn no_session_reason(&self, peer: PeerName) -> TransportDown {
-        if let Err(error) = &self.tunnel {
-            TransportDown::NoTunnel(error.to_string())
-        } else if let Some(error) = self.mesh_handshakes.last_error(peer) {
-            TransportDown::HandshakeFailed(error.to_owned())
-        } else if let Some(error) = self.links.last_error(peer) {
-            TransportDown::NegotiationFailed(error)
-        } else if self.mesh_handshakes.contains(peer) {
-            TransportDown::NegotiatingThroughMesh
-        } else {
-            TransportDown::NegotiatingOnLink
+        match &self.tunnel {
+            Ok(_) => TransportDown::NoSession(self.sessions.no_session_reason(peer)),
+            Err(error) => TransportDown::NoTunnel(error.to_string()),
         }
     }
 
@@ -135,15 +133,8 @@ pub(super) enum TransportDown {
     /// With the text of the tunnel's error.
     #[error("{0}")]
     NoTunnel(String),
-    /// With the text of the last handshake's error.
-    #[error("{0}")]
-    HandshakeFailed(String),
     #[error(transparent)]
-    NegotiationFailed(NegotiationError),
-    #[error("keys are being negotiated")]
-    NegotiatingOnLink,
-    #[error("no link; keys are being negotiated through the mesh")]
-    NegotiatingThroughMesh,
+    NoSession(NoSession),
     #[error("the address of the peer is unknown, because there is no link with it by UDP")]
     NoAddress,
     #[error(transparent)]

@@ -103,21 +103,6 @@ counters! {
     congestion_drops,
 }
 
-/// What the engine has counted for one session.
-#[derive(Debug, Clone, Copy, Default)]
-pub struct SessionCounts {
-    /// Records that were sent, without probes.
-    pub sealed_records: u64,
-    /// Authentic records that were received, with probes.
-    pub opened_records: u64,
-    /// Packets from the peer, in all its sessions.
-    pub opened_packets: u64,
-    /// Relay frames that were forwarded to the peer, with probes.
-    pub relayed: u64,
-    /// The epoch of sent records. It counts from 0, so it is also the number of key changes.
-    pub sending_epoch: u64,
-}
-
 /// The counters of all peers. A peer keeps its counters when its session is replaced.
 #[derive(Default)]
 pub(super) struct PeerCounters {

@@ -15,13 +15,13 @@ use std::time::Instant;
 use weave_proto::{Cidr, PeerName};
 use weave_sessions::address::RemoteAddress;
 use weave_sessions::ports::{Port, PortChoice};
-use weave_sessions::sessions::SessionSettings;
+use weave_sessions::sessions::{SessionCounts, SessionSettings};
 use weave_sleeve::encapsulate::Encapsulator;
 use weave_sleeve::prefix_table::PrefixTable;
 use weave_sleeve::relay::{MAX_HOPS, RelayHeader};
 
 pub(super) use self::probes::ProbeRequest;
-use super::counters::{PeerCounters, SessionCounts};
+use super::counters::PeerCounters;
 use super::endpoint::{Egress, Endpoint, NextHop, SendVia};
 use super::session_state::{InitialPorts, SessionState};
 use super::socket::Destination;
@@ -87,10 +87,15 @@ impl EngineState {
     }
 
     pub(super) fn open_session(&mut self, settings: SessionSettings, exported: &[u8], now: Instant) {
-        let SessionSettings { index, peer, remote, .. } = settings;
+        let SessionSettings { index, peer, remote, predecessor, .. } = settings;
         let ports = self.initial_ports(peer, remote);
         let count = self.counters.get_or_insert(peer);
-        self.sessions.insert(index, SessionState::new(settings, ports, exported, count, now));
+        let mut session = SessionState::new(settings, ports, exported, count, now);
+        if let Some(predecessor) = predecessor.and_then(|index| self.session_with(index, peer)) {
+            session.remote = predecessor.remote;
+            session.port_choice = predecessor.port_choice;
+        }
+        self.sessions.insert(index, session);
         self.changed = true;
     }
 

@@ -21,7 +21,8 @@
 //!
 //! **Tables.** The threads read an immutable table, which is replaced as a whole. So they need no lock, only
 //! one atomic load per packet to see whether there is a new table. They report rare events through
-//! [`Shared`]: a peer's new address, a new or confirmed epoch, a probe.
+//! [`Shared`]: a peer's new address, a new or confirmed epoch, a probe. A sleeping thread holds no table,
+//! because that would keep erased keys in memory.
 //!
 //! **Sessions.** The driver opens a session with a secret ([`Engine::open_session`]), and selects the session
 //! to send with to each peer ([`Engine::set_peers`]). Records of all open sessions are decrypted. So a new
@@ -75,7 +76,7 @@ use weave_kernel::tun::Tun;
 use weave_os::task::{self, Task};
 use weave_proto::PeerName;
 use weave_sessions::ports::PortChoice;
-use weave_sessions::sessions::SessionSettings;
+use weave_sessions::sessions::{SessionCounts, SessionSettings};
 
 use self::engine_state::{EngineState, ProbeRequest};
 use self::record_receiver::RecordReceiver;
@@ -83,7 +84,7 @@ use self::shared::{Shared, Worker};
 use self::socket::Socket;
 use self::table::Table;
 
-pub use self::counters::{Counters, CountersSnapshot, SessionCounts};
+pub use self::counters::{Counters, CountersSnapshot};
 pub use self::endpoint::{Egress, NextHop, RecordSource, SendVia};
 pub use self::engine_state::PeerConfig;
 pub use self::quic::{MAX_UDP_PAYLOAD, configure_transport};

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
-use arc_swap::{ArcSwap, Cache};
+use arc_swap::Cache;
 use etherparse::Ipv6Header;
 use weave_kernel::tun::Queue;
 use weave_sleeve::encapsulate::{EncapsulateError, Encapsulator, SendParams};
@@ -33,9 +33,6 @@ pub(super) struct Outbound {
     tun: Arc<Queue>,
     socket: Arc<Socket>,
     shared: Arc<Shared>,
-    table: Arc<Table>,
-    /// Checking it for a new table costs one atomic load.
-    newest_table: Cache<Arc<ArcSwap<Table>>, Arc<Table>>,
     encapsulator: Encapsulator,
     buffer: Box<[u8]>,
     /// The route of the packets in the present batch.
@@ -47,22 +44,9 @@ pub(super) struct Outbound {
 impl Outbound {
     pub(super) fn new(worker: Worker) -> Self {
         let Worker { queue, tun, socket, shared } = worker;
-        let table = shared.table.load_full();
-        let newest_table = Cache::new(Arc::clone(&shared.table));
         let buffer = vec![0; BUFFER_LEN].into_boxed_slice();
         let encapsulator = Encapsulator::new();
-        Self {
-            queue,
-            tun,
-            socket,
-            shared,
-            table,
-            newest_table,
-            encapsulator,
-            buffer,
-            route: None,
-            has_logged_error: false,
-        }
+        Self { queue, tun, socket, shared, encapsulator, buffer, route: None, has_logged_error: false }
     }
 
     /// Reads up to `limit` packets from the device, and sends them.
@@ -72,15 +56,19 @@ impl Outbound {
         let turn = self.read_and_push(&mut buffer, limit);
         self.buffer = buffer;
         self.flush();
+        self.route = None;
         turn
     }
 
     fn read_and_push(&mut self, buffer: &mut [u8], limit: usize) -> Turn {
+        // Checking it for a new table costs one atomic load.
+        let mut table = None;
         for _ in 0..limit {
             match self.tun.read(buffer) {
                 Ok(len) => {
                     self.shared.count.device_reads.increment();
-                    self.push_packet(&mut buffer[..len]);
+                    let table = table.get_or_insert_with(|| Cache::new(Arc::clone(&self.shared.table)));
+                    self.push_packet(&mut buffer[..len], table.load());
                 }
                 Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
                 Err(error) if error.kind() == std::io::ErrorKind::WouldBlock => return Turn::Drained,
@@ -97,21 +85,15 @@ impl Outbound {
         Turn::LimitReached
     }
 
-    fn push_packet(&mut self, frame: &mut [u8]) {
-        if !Arc::ptr_eq(self.newest_table.load(), &self.table) {
-            self.flush();
-            self.table = Arc::clone(self.newest_table.load());
-        }
-
+    fn push_packet(&mut self, frame: &mut [u8], table: &Arc<Table>) {
         let count = &self.shared.count;
         let Ok(packet) = TunPacket::parse(frame) else { return count.unsendable.increment() };
-        let table = Arc::clone(&self.table);
-        let Some(peer) = table.owner(packet.inner.destination(packet.bytes)) else {
+        let Some(peer) = table.receiver(&packet) else {
             return count.no_route.increment();
         };
         let Some(route) = &peer.route else {
             let source = packet.inner.source(packet.bytes);
-            return self.hold_back(peer, &Frame { source, bytes: frame });
+            return self.hold_back(peer, &Frame { source, bytes: frame }, table);
         };
 
         if !self.route.as_ref().is_some_and(|current| Arc::ptr_eq(current, route)) {
@@ -129,7 +111,7 @@ impl Outbound {
     /// Handles a packet without a route. It waits if the peer gets its session on demand, and is dropped
     /// otherwise.
     #[cold]
-    fn hold_back(&mut self, peer: &PeerSlot, frame: &Frame<'_>) {
+    fn hold_back(&mut self, peer: &PeerSlot, frame: &Frame<'_>, table: &Arc<Table>) {
         let Some(name) = peer.on_demand else { return peer.count.no_route.increment() };
         self.flush();
 
@@ -141,10 +123,10 @@ impl Outbound {
         }
 
         // The route may have come since this thread read the table. Nothing else would send the packet then.
-        let newest = self.newest_table.load();
-        if !Arc::ptr_eq(newest, &self.table) {
+        let newest = self.shared.table.load_full();
+        if !Arc::ptr_eq(&newest, table) {
             let send =
-                |frame: &mut [u8]| send_now(frame, newest, self.queue, &self.socket, &mut self.encapsulator);
+                |frame: &mut [u8]| send_now(frame, &newest, self.queue, &self.socket, &mut self.encapsulator);
             waiting.release(send, now);
         }
     }
@@ -171,7 +153,7 @@ pub(super) fn send_now(
 ) -> Release {
     // `push_packet` has parsed the frame before it began to wait.
     let Ok(packet) = TunPacket::parse(frame) else { return Release::KeepWaiting };
-    let Some(peer) = table.owner(packet.inner.destination(packet.bytes)) else { return Release::KeepWaiting };
+    let Some(peer) = table.receiver(&packet) else { return Release::KeepWaiting };
     let Some((params, mut out)) = peer.route.as_ref().and_then(|route| prepare_send(route, queue, socket))
     else {
         return Release::KeepWaiting;

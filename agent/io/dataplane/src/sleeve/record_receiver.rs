@@ -7,10 +7,9 @@
 //! [`relay`] handles those frames. To *open* a record is to decrypt it. Consecutive packets of a flow are
 //! *coalesced*: written to `weave-tun` as one GSO packet. An *epoch* is one generation of a session's keys.
 
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 
-use arc_swap::{ArcSwap, Cache};
 use weave_kernel::tun::Queue;
 use weave_os::sync::lock;
 use weave_sleeve::decapsulate::{Coalescing, Decapsulator, Opened, Record};
@@ -43,9 +42,8 @@ pub(super) struct RecordReceiver {
     tun: Arc<Queue>,
     socket: Arc<Socket>,
     shared: Arc<Shared>,
-    table: Arc<Table>,
-    /// Checking it for a new table costs one atomic load.
-    newest_table: Cache<Arc<ArcSwap<Table>>, Arc<Table>>,
+    /// The table of the last run. It only serves to notice a new one.
+    last_table: Weak<Table>,
     decapsulator: Decapsulator,
     coalescing: Coalescing,
     delivered: DeliveredCounts,
@@ -86,27 +84,25 @@ struct OpenedBatch {
 impl RecordReceiver {
     pub(super) fn new(worker: &Worker) -> Self {
         let Worker { tun, socket, shared, .. } = worker.clone();
-        let table = shared.table.load_full();
-        let newest_table = Cache::new(Arc::clone(&shared.table));
         // Writing GSO packets needs no offload of the device. The first write shows whether the kernel
         // supports them.
         let coalescing = Coalescing { tcp: true, udp: true };
         let decapsulator = Decapsulator::new(coalescing);
         let delivered = DeliveredCounts::default();
-        Self { tun, socket, shared, table, newest_table, decapsulator, coalescing, delivered }
+        Self { tun, socket, shared, last_table: Weak::new(), decapsulator, coalescing, delivered }
     }
 
     /// Handles a run. Relay frames for other peers are changed in place and forwarded.
     pub(super) fn receive_run(&mut self, datagrams: &mut [u8], info: &RunInfo) {
-        if !Arc::ptr_eq(self.newest_table.load(), &self.table) {
+        let table = self.shared.table.load();
+        if Arc::as_ptr(&table) != self.last_table.as_ptr() {
             self.flush();
-            self.table = Arc::clone(self.newest_table.load());
+            self.last_table = Arc::downgrade(&table);
         }
         let count = &self.shared.count;
         count.batches_received.increment();
         count.bytes_received.add(datagrams.len() as u64);
 
-        let table = Arc::clone(&self.table);
         let mut rest = datagrams;
         while !rest.is_empty() {
             let is_relayed = RelayHeader::is_relay_frame(rest);
@@ -125,10 +121,11 @@ impl RecordReceiver {
 
     /// Writes the packet that is still being coalesced. Must be called when there is nothing more to receive.
     pub(super) fn flush(&mut self) {
+        let table = self.shared.table.load();
         let mut device = DeviceWriter {
             tun: &self.tun,
             count: &self.shared.count,
-            sources: SourceFilter::refusing_all(&self.table),
+            sources: SourceFilter::refusing_all(&table),
             coalescing: &mut self.coalescing,
             delivered: &mut self.delivered,
         };

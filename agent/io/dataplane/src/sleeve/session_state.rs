@@ -11,11 +11,11 @@ use std::time::Instant;
 use weave_proto::PeerName;
 use weave_sessions::address::RemoteAddress;
 use weave_sessions::ports::{PerPort, Port, PortChoice};
-use weave_sessions::sessions::SessionSettings;
+use weave_sessions::sessions::{SessionCounts, SessionSettings};
 use weave_sleeve::encapsulate::SendParams;
 use weave_sleeve::session::{Output, SealEpoch, Session};
 
-use super::counters::{Counters, SessionCounts};
+use super::counters::Counters;
 use super::socket::Destination;
 use super::table::{ReceiveKeys, SharedSessionState};
 
@@ -103,6 +103,7 @@ impl SessionState {
             opened_packets: self.status.count.packets_opened.get(),
             relayed: self.status.relayed.load(Ordering::Relaxed),
             sending_epoch: self.protocol.sending_epoch(),
+            confirmed_epoch: self.protocol.confirmed_epoch(),
         }
     }
 

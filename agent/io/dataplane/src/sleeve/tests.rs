@@ -40,17 +40,10 @@ fn name(side: Side) -> PeerName {
     PeerName::from_bits([2, 0, 0, 0, 0, side.digit()])
 }
 
-fn config(side: Side, remote_index: u32, record_len: usize) -> SessionConfig {
+fn config(side: Side, remote_index: u32) -> SessionConfig {
     let role = if side == Side::A { Role::Initiator } else { Role::Responder };
     let one = NonZeroU8::MIN;
-    SessionConfig {
-        role,
-        suite: Suite::Aes128Gcm,
-        send_queues: one,
-        receive_queues: one,
-        remote_index,
-        record_len,
-    }
+    SessionConfig { role, suite: Suite::Aes128Gcm, send_queues: one, receive_queues: one, remote_index }
 }
 
 fn peer_of(side: Side, session: u32, datagram_len: usize) -> PeerConfig {
@@ -78,8 +71,14 @@ impl End {
 
     fn open(&self, lab: &Lab, side: Side, index: u32, secret: &[u8]) {
         let remote = SocketAddr::new(lab.outer(side.other()).into(), SLEEVE_PORT);
-        let config = config(side, index, RECORD_LEN);
-        let settings = SessionSettings { index, peer: name(side.other()), remote: remote.into(), config };
+        let config = config(side, index);
+        let settings = SessionSettings {
+            index,
+            peer: name(side.other()),
+            remote: remote.into(),
+            config,
+            predecessor: None,
+        };
         self.engine.open_session(settings, secret, Instant::now());
     }
 }
@@ -254,6 +253,42 @@ fn records_follow_a_peer_that_sends_in_another_session() {
     check_a_follows_b(&lab, &a);
 }
 
+#[test]
+#[ignore = "needs root: make test"]
+fn renewed_session_keeps_the_address_that_its_predecessor_has_learned() {
+    let lab = Lab::new();
+    let (a, b) = two_ends(&lab);
+    // B's NAT has given it another port than the one that it offers.
+    let offered = SocketAddr::new(lab.outer(Side::B).into(), 9).into();
+    let config = config(Side::A, 2);
+    let settings =
+        SessionSettings { index: 2, peer: name(Side::B), remote: offered, config, predecessor: Some(1) };
+    a.engine.open_session(settings, &[8; 32], Instant::now());
+    b.open(&lab, Side::B, 2, &[8; 32]);
+    a.engine.set_peers(vec![peer_of(Side::A, 2, RECORD_LEN)]);
+    assert!(crosses(&udp(&lab, Side::A), &udp(&lab, Side::B), b"renewed"));
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn sleeping_threads_hold_no_keys_of_a_closed_session() {
+    let lab = Lab::new();
+    let (a, b) = two_ends(&lab);
+    assert!(crosses(&udp(&lab, Side::A), &udp(&lab, Side::B), b"the last packet"));
+    for end in [&a, &b] {
+        let table = end.engine.shared.table.load_full();
+        let sending = std::sync::Arc::downgrade(&table.peers[0].route.as_ref().unwrap().send_keys);
+        let receiving = std::sync::Arc::downgrade(&table.sessions[0].epochs[0]);
+        drop(table);
+        end.engine.close_session(1);
+        until(
+            "the keys are dropped",
+            || sending.strong_count() + receiving.strong_count(),
+            |holders| *holders == 0,
+        );
+    }
+}
+
 fn check_a_follows_b(lab: &Lab, a: &End) {
     let (from, to) = (udp(lab, Side::A), udp(lab, Side::B));
     assert!(crosses(&from, &to, b"before"));
@@ -390,7 +425,8 @@ fn replayed_and_changed_records_are_dropped_and_counted() {
         index: 2,
         peer: name(Side::B),
         remote: remote.into(),
-        config: config(Side::A, 2, RECORD_LEN),
+        config: config(Side::A, 2),
+        predecessor: None,
     };
     a.engine.open_session(settings, &[5; 32], Instant::now());
     b.open(&lab, Side::B, 2, &[5; 32]);

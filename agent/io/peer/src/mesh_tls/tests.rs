@@ -134,3 +134,14 @@ fn malformed_flight_is_an_error() {
         one.trust.accept(offer(1)).unwrap().read_flight(flight).unwrap_err();
     }
 }
+
+#[test]
+fn certificate_for_another_key_is_refused() {
+    let (expected, impostor, other) = (end("common"), end("common"), end("common"));
+    let mut client = impostor.trust.connect(offer(1)).unwrap();
+    let mut server = other.trust.accept(offer(2)).unwrap();
+    server.read_flight(&client.write_flight()).unwrap();
+    client.read_flight(&server.write_flight()).unwrap();
+    assert_eq!(server.read_flight(&client.write_flight()).unwrap(), HandshakeState::Complete);
+    assert!(matches!(server.finish(expected.identity.key()), Err(HandshakeError::OtherKey)));
+}

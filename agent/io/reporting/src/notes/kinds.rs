@@ -223,6 +223,8 @@ kinds! {
         UnderlayMtu: Warning,
         /// The agent cannot read which VXLAN paths carry packets.
         VxlanTraffic: Warning,
+        /// The keys of an encrypted tunnel could not be renewed in time.
+        OverdueKeys: Warning,
     }
     Some("WeaveOffload") => {
         /// A NIC damages VXLAN packets, so the VXLAN device has no offloads.

@@ -47,6 +47,9 @@ impl Router {
             Event::IpamDiffers { link } => self.on_ipam_differs(link, now),
             Event::Space(message) => self.on_space_message(message.src, message.body, now),
             Event::Handshake { from, message } => self.on_handshake(from, message, now),
+            Event::LinkHandshake { link, message } => {
+                self.outputs.push_back(Output::LinkHandshake { link, message });
+            }
             Event::RosterCheck { from, check } => self.on_roster_check(from, check, now),
             Event::Admission { from, message } => self.gate.handle_admission(from, message),
             Event::Query(message) => self.queries.handle_message(message.src, message.body, now),

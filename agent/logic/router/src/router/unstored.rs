@@ -104,6 +104,7 @@ fn depends_on_store(output: &Output, me: PeerName) -> bool {
         | Output::UnlinkedPeers(_)
         | Output::CloseSessions(_)
         | Output::Handshake { .. }
+        | Output::LinkHandshake { .. }
         | Output::PodAddresses(_)
         | Output::Listed(..)
         | Output::LabelsChanged

@@ -15,10 +15,6 @@ use zeroize::Zeroizing;
 use crate::address::{NO_PORT, RemoteAddress};
 use crate::sessions::SessionSettings;
 
-/// The length of records for which a key's limit must hold: that of any datagram. The present MTU is no bound,
-/// because it can grow while a key is in use.
-const MAX_RECORD_LEN: usize = 1 << 16;
-
 /// What this peer offers for each session.
 #[derive(Debug, Clone, Copy)]
 pub struct OfferParams {
@@ -50,8 +46,8 @@ pub struct SessionInputs<E> {
 pub struct NegotiatedSession {
     /// What the two peers have agreed on.
     pub settings: SessionSettings,
-    /// The secret that the session's keys are derived from.
-    pub secret: Zeroizing<[u8; 32]>,
+    /// The secret that the session's keys are derived from. Boxed, so that moving it leaves no copy behind.
+    pub secret: Box<Zeroizing<[u8; 32]>>,
 }
 
 /// Why two offers lead to no session.
@@ -101,7 +97,7 @@ impl SessionEnds {
         let receive_queues = NonZeroU8::new(offer.queues).ok_or(NegotiationError::NoPeerQueue)?;
 
         let role = self.role;
-        // The dialer's index comes first. New indices on the same link lead to new keys.
+        // The initiator's index comes first. New indices on the same link lead to new keys.
         let (first, second) = match role {
             Role::Initiator => (self.own_index, offer.index),
             Role::Responder => (offer.index, self.own_index),
@@ -109,16 +105,14 @@ impl SessionEnds {
         let context = [first.to_be_bytes(), second.to_be_bytes()].concat();
         let secret = export(&context).ok_or(NegotiationError::ConnectionClosed)?;
 
-        let config = SessionConfig {
-            role,
-            suite,
-            send_queues,
-            receive_queues,
-            remote_index: offer.index,
-            record_len: MAX_RECORD_LEN,
+        let config = SessionConfig { role, suite, send_queues, receive_queues, remote_index: offer.index };
+        let settings = SessionSettings {
+            index: self.own_index,
+            peer: self.peer,
+            remote: self.remote,
+            config,
+            predecessor: None,
         };
-        let settings =
-            SessionSettings { index: self.own_index, peer: self.peer, remote: self.remote, config };
-        Ok(NegotiatedSession { settings, secret: Zeroizing::new(secret) })
+        Ok(NegotiatedSession { settings, secret: Box::new(Zeroizing::new(secret)) })
     }
 }

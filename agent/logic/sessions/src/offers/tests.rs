@@ -12,7 +12,7 @@ use weave_sleeve::keys::Suite;
 use weave_sleeve::session::{Output, Session};
 
 use super::*;
-use crate::LinkEnd;
+use crate::{Channel, LinkEnd};
 
 const PEERS: [PeerName; 2] =
     [PeerName::from_bits([2, 0, 0, 0, 0, 7]), PeerName::from_bits([2, 0, 0, 0, 0, 8])];
@@ -93,7 +93,7 @@ impl World {
         let End { links, sessions, .. } = &mut self.ends[end];
         links.link_down(link);
         let reason = if withdrawn { LinkEnd::SecretWithdrawn } else { LinkEnd::Closed };
-        sessions.link_down(link, reason, self.now);
+        sessions.channel_down(Channel::Link(link), reason, self.now);
     }
 
     fn device_lost(&mut self, end: usize) {
@@ -119,8 +119,8 @@ impl World {
         let inputs = SessionInputs { params: PARAMS, export };
         if let Some(NegotiatedSession { settings, secret }) = links.negotiate(link, inputs, sessions, now) {
             let remote = settings.config.remote_index;
-            engine.insert(settings.index, Open { remote, keys: *secret, received: 0 });
-            sessions.open(settings, Some(link), now);
+            engine.insert(settings.index, Open { remote, keys: **secret, received: 0 });
+            sessions.open(settings, Channel::Link(link), now);
         }
     }
 
@@ -212,7 +212,7 @@ impl World {
         let Some((index, session)) = here.sessions.session_for(PEERS[1 - end]) else { return false };
         let Some(own) = here.engine.get(&index) else { return false };
         let opened = there.engine.get(&own.remote).is_some_and(|open| open.keys == own.keys);
-        opened && here.sessions.is_confirmed(index) && session.link().is_some()
+        opened && here.sessions.is_confirmed(index) && session.channel().is_some()
     }
 }
 

@@ -1,15 +1,16 @@
 //! The state of one session: where its keys come from, whether the peer uses it, and when it is over.
 //!
-//! A session is *unlinked* once the link or the handshake that gave it its keys no longer keeps it open. It
+//! A session is *unlinked* once the channel that gave it its keys is down, or has given it a successor. It
 //! then still carries packets, until it is replaced, is idle, or the peer's secret is withdrawn.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
-use weave_topology::LinkId;
 
 use super::SessionSettings;
+use super::key_age::{KeyAge, SessionCounts};
+use crate::Channel;
 use crate::address::RemoteAddress;
 use crate::retry::RetryInterval;
 
@@ -47,15 +48,14 @@ pub struct Session {
     /// Number of records received at the last check.
     received: u64,
     last_received: Option<Instant>,
+    key_age: KeyAge,
 }
 
 /// Whether the source of a session's keys still keeps the session open.
 #[derive(Debug, Clone, Copy)]
 enum LinkState {
-    /// The keys come from this link, which is up.
-    Linked(LinkId),
-    /// The keys were negotiated through the mesh, and are still needed.
-    Mesh,
+    /// The keys were negotiated on this channel, which is up.
+    Current(Channel),
     Unlinked(Unlinked),
 }
 
@@ -93,17 +93,17 @@ enum SourceRank {
 }
 
 impl Session {
-    /// Creates a session with the keys of `link`. Without a link, they were negotiated through the mesh.
-    pub(super) fn new(settings: &SessionSettings, link: Option<LinkId>, number: u64, now: Instant) -> Self {
+    pub(super) fn new(settings: &SessionSettings, channel: Channel, number: u64, now: Instant) -> Self {
         Self {
             peer: settings.peer,
-            state: link.map_or(LinkState::Mesh, LinkState::Linked),
+            state: LinkState::Current(channel),
             remote: settings.remote,
             number,
             opened: now,
             last_confirmation: None,
             received: 0,
             last_received: None,
+            key_age: KeyAge::new(settings.config.role, settings.index, now),
         }
     }
 
@@ -122,12 +122,23 @@ impl Session {
         self.remote.udp().is_some()
     }
 
-    /// Returns the link that the keys come from, if it is up.
-    pub(crate) const fn link(&self) -> Option<LinkId> {
+    /// Returns the channel that the keys come from. `None` if the session is unlinked.
+    pub(crate) const fn channel(&self) -> Option<Channel> {
         match self.state {
-            LinkState::Linked(link) => Some(link),
-            LinkState::Mesh | LinkState::Unlinked(_) => None,
+            LinkState::Current(channel) => Some(channel),
+            LinkState::Unlinked(_) => None,
         }
+    }
+
+    /// Returns whether this session was negotiated after `old`, on the same channel.
+    pub(super) fn succeeds(&self, old: &Self) -> bool {
+        self.number > old.number && self.channel().is_some() && self.channel() == old.channel()
+    }
+
+    /// Returns whether this successor makes `old` needless: the peer has the new keys, or has never used the old.
+    pub(super) fn supersedes(&self, old: &Self, now: Instant) -> bool {
+        let is_old_unused = !old.is_confirmed() && now >= self.opened + RETIRED_LIFETIME;
+        self.succeeds(old) && (self.is_confirmed() || is_old_unused)
     }
 
     pub(super) const fn is_unlinked(&self) -> bool {
@@ -181,6 +192,23 @@ impl Session {
         }
     }
 
+    pub(super) const fn on_record(&mut self, now: Instant) {
+        self.last_received = Some(now);
+    }
+
+    pub(super) fn update_key_age(&mut self, counts: &SessionCounts, now: Instant) {
+        self.key_age.update(counts, now);
+    }
+
+    pub(crate) fn needs_renewal(&self, now: Instant) -> bool {
+        self.key_age.needs_renewal(now)
+    }
+
+    /// Returns the age of the keys if they should have been replaced.
+    pub(crate) fn overdue_age(&self, now: Instant) -> Option<Duration> {
+        self.key_age.overdue(now)
+    }
+
     /// Returns whether a key confirmation must be sent now, and counts it as sent.
     pub(super) fn take_due_confirmation(&mut self, now: Instant) -> bool {
         const INTERVAL: RetryInterval = RetryInterval { min: CONFIRM_INTERVAL, max: MAX_CONFIRM_INTERVAL };
@@ -208,8 +236,8 @@ impl Session {
 
     pub(super) fn rank(&self) -> Rank {
         let source = match self.state {
-            LinkState::Linked(_) => SourceRank::Linked,
-            LinkState::Mesh => SourceRank::Mesh,
+            LinkState::Current(Channel::Link(_)) => SourceRank::Linked,
+            LinkState::Current(Channel::Mesh(_)) => SourceRank::Mesh,
             LinkState::Unlinked(unlinked) => SourceRank::Unlinked { changed_at: unlinked.changed_at() },
         };
         Rank { is_confirmed: self.is_confirmed(), source, number: self.number }

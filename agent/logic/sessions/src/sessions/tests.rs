@@ -2,6 +2,7 @@ use std::num::NonZeroU8;
 use std::time::Duration;
 
 use weave_sleeve::keys::{Role, Suite};
+use weave_topology::LinkId;
 
 use super::session::{IDLE_TIMEOUT, MAX_CONFIRM_INTERVAL, RETIRED_LIFETIME};
 use super::*;
@@ -17,11 +18,18 @@ fn two() -> (Sessions, Instant) {
         send_queues: NonZeroU8::MIN,
         receive_queues: NonZeroU8::MIN,
         remote_index: 1,
-        record_len: 1500,
     };
-    sessions.open(SessionSettings { index: 11, peer: PEER, remote, config }, Some(LinkId(1)), now);
+    sessions.open(
+        SessionSettings { index: 11, peer: PEER, remote, config, predecessor: None },
+        Channel::Link(LinkId(1)),
+        now,
+    );
     sessions.expire(|index| (index == 11).then_some(5), now);
-    sessions.open(SessionSettings { index: 22, peer: PEER, remote, config }, Some(LinkId(2)), now);
+    sessions.open(
+        SessionSettings { index: 22, peer: PEER, remote, config, predecessor: None },
+        Channel::Link(LinkId(2)),
+        now,
+    );
     (sessions, now)
 }
 
@@ -65,7 +73,7 @@ fn missing_count_does_not_keep_a_session_live() {
 fn session_with_link_is_preferred_to_newer_one_without() {
     let (mut sessions, now) = two();
     sessions.expire(|_| Some(5), now);
-    sessions.link_down(LinkId(2), LinkEnd::Closed, now);
+    sessions.channel_down(Channel::Link(LinkId(2)), LinkEnd::Closed, now);
     assert_eq!(sent_with(&sessions), Some(11));
     assert!(sessions.expire(|_| Some(5), now).is_empty());
     assert_eq!(sessions.expire(|_| Some(6), now + RETIRED_LIFETIME), [22]);
@@ -74,7 +82,7 @@ fn session_with_link_is_preferred_to_newer_one_without() {
 #[test]
 fn session_that_was_long_unlinked_still_decrypts_after_its_replacement() {
     let (mut sessions, now) = two();
-    sessions.link_down(LinkId(1), LinkEnd::Closed, now);
+    sessions.channel_down(Channel::Link(LinkId(1)), LinkEnd::Closed, now);
     let confirmed = now + RETIRED_LIFETIME * 2;
     assert!(sessions.expire(|_| Some(6), confirmed).is_empty());
     assert_eq!(sent_with(&sessions), Some(22));
@@ -85,19 +93,19 @@ fn session_that_was_long_unlinked_still_decrypts_after_its_replacement() {
 fn without_links_the_session_linked_last_is_selected() {
     let (mut sessions, now) = two();
     sessions.expire(|_| Some(5), now);
-    sessions.link_down(LinkId(2), LinkEnd::Closed, now);
-    sessions.link_down(LinkId(1), LinkEnd::Closed, now + CONFIRM_INTERVAL);
+    sessions.channel_down(Channel::Link(LinkId(2)), LinkEnd::Closed, now);
+    sessions.channel_down(Channel::Link(LinkId(1)), LinkEnd::Closed, now + CONFIRM_INTERVAL);
     assert_eq!(sent_with(&sessions), Some(11));
 }
 
 #[test]
 fn unlinked_session_ends_after_its_successor_is_confirmed_or_when_idle() {
     let (mut sessions, now) = two();
-    sessions.link_down(LinkId(1), LinkEnd::Closed, now);
+    sessions.channel_down(Channel::Link(LinkId(1)), LinkEnd::Closed, now);
     assert!(sessions.expire(|_| Some(5), now).is_empty());
     assert_eq!(sessions.expire(|_| Some(5), now + RETIRED_LIFETIME), [11]);
     assert_eq!(sent_with(&sessions), Some(22));
-    sessions.link_down(LinkId(2), LinkEnd::Closed, now + RETIRED_LIFETIME);
+    sessions.channel_down(Channel::Link(LinkId(2)), LinkEnd::Closed, now + RETIRED_LIFETIME);
     assert!(sessions.expire(|_| Some(6), now + IDLE_TIMEOUT).is_empty());
     assert!(sessions.expire(|_| Some(6), now + IDLE_TIMEOUT + RETIRED_LIFETIME).is_empty());
     assert_eq!(sessions.expire(|_| Some(6), now + IDLE_TIMEOUT * 2), [22]);
@@ -123,7 +131,7 @@ fn session_is_live_only_while_it_receives() {
 #[test]
 fn unlinked_session_ends_after_new_secrets_despite_traffic() {
     let (mut sessions, now) = two();
-    sessions.link_down(LinkId(1), LinkEnd::Closed, now);
+    sessions.channel_down(Channel::Link(LinkId(1)), LinkEnd::Closed, now);
     sessions.withdraw_unlinked(|_| true, now);
     assert_eq!(sessions.expire(|index| (index == 11).then_some(6), now + RETIRED_LIFETIME), [11]);
 }
@@ -131,9 +139,9 @@ fn unlinked_session_ends_after_new_secrets_despite_traffic() {
 #[test]
 fn session_with_withdrawn_secret_ends_soon_despite_traffic() {
     let (mut sessions, now) = two();
-    sessions.link_down(LinkId(1), LinkEnd::SecretWithdrawn, now);
+    sessions.channel_down(Channel::Link(LinkId(1)), LinkEnd::SecretWithdrawn, now);
     assert!(sessions.expire(|_| Some(6), now).is_empty());
     assert_eq!(sessions.expire(|index| Some(u64::from(index)), now + RETIRED_LIFETIME), [11]);
-    sessions.link_down(LinkId(2), LinkEnd::SecretWithdrawn, now);
+    sessions.channel_down(Channel::Link(LinkId(2)), LinkEnd::SecretWithdrawn, now);
     assert_eq!(sessions.expire(|_| Some(99), now + RETIRED_LIFETIME), [22]);
 }

@@ -82,7 +82,6 @@ fn session(role: Role, suite: Suite) -> Session {
         send_queues: one,
         receive_queues: one,
         remote_index: 1,
-        record_len: RECORD_LEN,
     };
     Session::new(config, &[1; 32], Instant::now())
 }

@@ -51,10 +51,10 @@ impl Suite {
     }
 
     /// Returns after how many records a key is replaced.
-    pub const fn record_limit(self, record_len: usize) -> u64 {
+    pub const fn record_limit(self) -> u64 {
         match self {
-            Self::Aes128Gcm | Self::Aes256Gcm if record_len > MAX_SHORT_RECORD_LEN => LONG_RECORD_LIMIT,
-            Self::Aes128Gcm | Self::Aes256Gcm | Self::ChaCha20Poly1305 => RECORD_LIMIT,
+            Self::Aes128Gcm | Self::Aes256Gcm => AES_RECORD_LIMIT,
+            Self::ChaCha20Poly1305 => CHACHA_RECORD_LIMIT,
         }
     }
 
@@ -67,8 +67,8 @@ impl Suite {
     }
 }
 
-// RFC 9001 allows 2^28 packets of at most 2^11 bytes for a key of AES-GCM (appendix B.1), and 2^23 packets of
-// any size (section 6.6). These limits are half as high, because the peer may confirm the current epoch late.
-const MAX_SHORT_RECORD_LEN: usize = 1 << 11;
-const RECORD_LIMIT: u64 = 1 << 27;
-const LONG_RECORD_LIMIT: u64 = 1 << 22;
+// RFC 9001 allows 2^23 packets of any size for a key of AES-GCM (section 6.6). Short packets would allow more, but
+// the MTU can grow while a key is in use. This limit is half as high, because the peer may confirm the current
+// epoch late.
+const AES_RECORD_LIMIT: u64 = 1 << 22;
+const CHACHA_RECORD_LIMIT: u64 = 1 << 27;

@@ -8,14 +8,7 @@ const EXPORTED: [u8; 32] = [7; 32];
 const ONE: NonZeroU8 = NonZeroU8::MIN;
 
 fn config(role: Role) -> SessionConfig {
-    SessionConfig {
-        role,
-        suite: Suite::Aes128Gcm,
-        send_queues: ONE,
-        receive_queues: ONE,
-        remote_index: 1,
-        record_len: 1472,
-    }
+    SessionConfig { role, suite: Suite::Aes128Gcm, send_queues: ONE, receive_queues: ONE, remote_index: 1 }
 }
 
 /// A peer: its session, and the keys that are in use.
@@ -120,7 +113,7 @@ fn exhausted_key_encrypts_nothing_more() {
     let now = Instant::now();
     let a = Peer::new(Role::Initiator, now);
     let key = &a.seal.as_ref().unwrap().keys[0];
-    let limit = usize::try_from(Suite::Aes128Gcm.record_limit(1472) * 2).unwrap();
+    let limit = usize::try_from(Suite::Aes128Gcm.record_limit() * 2).unwrap();
     assert_eq!(key.reserve(limit), Ok(0));
     assert_eq!(key.reserve(1), Err(KeyExhausted));
 }
@@ -130,7 +123,7 @@ fn record_limit_starts_the_next_epoch() {
     let now = Instant::now();
     let (mut a, mut b) = (Peer::new(Role::Initiator, now), Peer::new(Role::Responder, now));
     exchange(&mut a, &mut b, now);
-    a.session.handle_sealed(Suite::Aes128Gcm.record_limit(1472), now);
+    a.session.handle_sealed(Suite::Aes128Gcm.record_limit(), now);
     assert_eq!(a.session.sending_epoch(), 1);
 }
 

@@ -54,6 +54,7 @@ impl Topology {
             }
             Message::Ipv6Range(range) => self.outputs.push_back(Output::Ipv6Range { from, range }),
             Message::Offer(offer) => self.outputs.push_back(Output::Offer { link, from, offer }),
+            Message::Handshake(message) => self.outputs.push_back(Output::LinkHandshake { link, message }),
             // The connection's own code handles these two.
             Message::Hello(_) => return unexpected(UnexpectedMessage::Hello),
             Message::Refusal(_) => return unexpected(UnexpectedMessage::Refusal),
@@ -67,7 +68,6 @@ impl Topology {
             Message::Members(_) => return unexpected(UnexpectedMessage::Members),
             // These are valid only inside a `Message::Routed`.
             Message::Admission(_)
-            | Message::Handshake(_)
             | Message::Introduction(_)
             | Message::Reachability(_)
             | Message::RosterCheck(_) => {

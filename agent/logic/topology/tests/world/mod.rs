@@ -337,6 +337,7 @@ impl World {
                 | Output::LinksChanged
                 | Output::IpamDiffers { .. }
                 | Output::Handshake { .. }
+                | Output::LinkHandshake { .. }
                 | Output::RosterCheck { .. }
                 | Output::Admission { .. }
                 | Output::Query(_)

@@ -48,6 +48,7 @@ fn complete() -> Status {
         received_bytes: 2,
         opened_records: 3,
         relayed_frames: 4,
+        overdue_keys: [].into(),
         drops: [("forged".to_owned(), 5), ("replayed".to_owned(), 0)].into(),
         fallbacks: [("cut for the device".to_owned(), 6)].into(),
         peers: [(peer(2), traffic(7, "forged"))].into(),

@@ -31,14 +31,15 @@ fn start(lab: &Lab, side: Side, sessions: &[Side], peers: Vec<PeerConfig>) -> En
     for &other in sessions {
         let index = index(side, other);
         let role = if side.digit() < other.digit() { Role::Initiator } else { Role::Responder };
-        let config = SessionConfig { role, ..config(side, index, RECORD_LEN) };
+        let config = SessionConfig { role, ..config(side, index) };
         // A session that uses only relays has no remote address.
         let remote = if index == A_TO_C {
             SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0)
         } else {
             SocketAddr::new(lab.outer_towards(other, side).into(), SLEEVE_PORT)
         };
-        let settings = SessionSettings { index, peer: name(other), remote: remote.into(), config };
+        let settings =
+            SessionSettings { index, peer: name(other), remote: remote.into(), config, predecessor: None };
         engine.open_session(settings, &index.to_be_bytes().repeat(8), Instant::now());
     }
     engine.set_peers(peers);
