@@ -30,6 +30,11 @@ impl Capture {
         Self::with_arguments(namespace, link, filter, &["-A", "-s", "0"])
     }
 
+    /// As [`Self::start`], for [`Self::packets`].
+    pub fn hex(namespace: &Netns, link: &str, filter: &str) -> Result<Self> {
+        Self::with_arguments(namespace, link, filter, &["-x", "-s", "0"])
+    }
+
     /// As [`Self::start`], but only packets that the namespace receives.
     pub fn inbound(namespace: &Netns, link: &str, filter: &str) -> Result<Self> {
         Self::with_arguments(namespace, link, filter, &["-Q", "in"])
@@ -52,6 +57,22 @@ impl Capture {
     /// Returns the packets so far, one per line.
     pub fn lines(&self) -> Vec<String> {
         self.lines.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Returns the bytes of the IP packets so far. The last one may be incomplete.
+    pub fn packets(&self) -> Result<Vec<Vec<u8>>> {
+        let mut packets: Vec<Vec<u8>> = Vec::new();
+        for line in self.lines() {
+            let Some((_, words)) = line.strip_prefix("\t0x").and_then(|line| line.split_once(':')) else {
+                packets.push(Vec::new());
+                continue;
+            };
+            let packet = packets.last_mut().context("bytes without a packet")?;
+            for digits in words.replace(' ', "").as_bytes().chunks(2) {
+                packet.push(u8::from_str_radix(std::str::from_utf8(digits)?, 16)?);
+            }
+        }
+        Ok(packets)
     }
 
     /// Waits for the first packet.

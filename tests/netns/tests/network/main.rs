@@ -15,6 +15,7 @@ mod express_queue;
 mod firewalls;
 mod flow_cache;
 mod flow_log;
+mod forward_secrecy;
 mod gateway;
 mod guard;
 mod hosts;
