@@ -124,6 +124,11 @@ rules:
     resources: [configmaps]
     resourceNames: [weave-net-universe, weave-net-outside]
     verbs: [get, list, watch, patch]
+  # The routes through other Nodes, if you create this ConfigMap: see docs/tasks/routes.md. The agents cannot write it.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [weave-net-routes]
+    verbs: [list, watch]
   # To warn of an update strategy that would stop encrypted packets, and to stop a rollout that fails.
   - apiGroups: [apps]
     resources: [daemonsets]

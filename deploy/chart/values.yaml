@@ -23,6 +23,11 @@ secondNames: false
 # Networks that see the addresses of pods, for example [192.168.0.0/16]. docs/reference/configuration.md explains --no-masquerade.
 noMasquerade: []
 
+# Sends the traffic of pods through other Nodes. Each route has `to` (a network, or default) and `via` (Nodes, the preferred one
+# first), and may have `from` (namespaces) and `except` (networks). See docs/tasks/routes.md.
+#   - {to: default, via: [edge-1, edge-2], from: [billing]}
+routes: []
+
 # A TCP port on which the agents accept nodes without UDP, such as 443. 0 opens none. See docs/tasks/nodes-anywhere.md.
 tcpPort: 0
 

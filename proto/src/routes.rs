@@ -10,6 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Cidr, CidrError, PeerName};
 
+/// The setting of a locked mesh that has its routes. A mesh without routes lacks it.
+pub const SETTING: &str = "routes";
+
 /// How [`Destination::Default`] is written.
 const DEFAULT: &str = "default";
 

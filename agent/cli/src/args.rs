@@ -12,6 +12,7 @@ use weave_settings::{DEFAULT_RUN_DIR, Settings};
 use super::change_secret::ChangeSecretArgs;
 use super::members::{admin, invite, lock, revoke};
 use super::policy::PolicyAction;
+use super::route::RouteAction;
 use super::service_settings::ServiceSettings;
 use super::terminal::JsonArgs;
 use super::{
@@ -185,6 +186,10 @@ pub(super) enum Action {
     /// Show or change the settings of a locked mesh
     #[command(long_about = super::set::LONG_ABOUT, after_long_help = super::set::EXAMPLES)]
     Set(super::set::SetArgs),
+
+    /// Send the traffic of containers through other nodes
+    #[command(subcommand, long_about = super::route::LONG_ABOUT, after_long_help = super::route::EXAMPLES)]
+    Route(RouteAction),
 
     /// Explain, suggest and apply network policies
     #[command(subcommand)]

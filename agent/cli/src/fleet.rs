@@ -22,11 +22,7 @@ pub(super) fn run(
     output: JsonArgs,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
-    let mut collector = FleetCollector::new(status);
-    let peers = reachable_peers(status).into_iter().filter(|&peer| peer != status.name).collect();
-    let query = PeerQuery { peers, query: fleet::QUERY, timeout: NODE_TIMEOUT, parallel: MAX_PARALLEL };
-    agent
-        .ask(query, |PeerAnswer { peer, result }| collector.add(peer, result.map(serde_json::from_value)))?;
+    let collector = collect(agent, status)?;
     let cluster = request_policies(agent, &collector)?;
     let fleet = collector.finish(&cluster);
 
@@ -42,6 +38,16 @@ pub(super) fn run(
             .map(|gap| format!("the containers of {} are missing: {}", gap.node, gap.reason)),
     );
     if fleet.unanswered.is_empty() { Ok(()) } else { Err(CommandError::Printed(Exit::NotReady)) }
+}
+
+/// Asks all reachable nodes for their containers.
+pub(super) fn collect(agent: &AgentClient, status: &Status) -> CommandResult<FleetCollector> {
+    let mut collector = FleetCollector::new(status);
+    let peers = reachable_peers(status).into_iter().filter(|&peer| peer != status.name).collect();
+    let query = PeerQuery { peers, query: fleet::QUERY, timeout: NODE_TIMEOUT, parallel: MAX_PARALLEL };
+    agent
+        .ask(query, |PeerAnswer { peer, result }| collector.add(peer, result.map(serde_json::from_value)))?;
+    Ok(collector)
 }
 
 /// Returns the policies, and the pods of these containers. Empty if the agent enforces no policies.

@@ -40,6 +40,7 @@ const GROUPS: [(&str, &[&str]); 4] = [
             "hide",
             "flows",
             "policy",
+            "route",
             "dns-args",
             "dns-lookup",
             "dns-add",

@@ -48,6 +48,8 @@ mod report;
 mod reset;
 mod resolver;
 mod rmpeer;
+mod route;
+mod route_lookup;
 mod screen;
 mod secret_args;
 mod secret_change;
@@ -326,6 +328,7 @@ fn perform(
         Action::Policy(PolicyAction::Why(args)) => policy::why(&agent, &args, terminal),
         Action::Policy(PolicyAction::Apply(args)) => policy::apply(&agent, &args, terminal),
         Action::Policy(PolicyAction::Show) => policy::show(&agent, terminal),
+        Action::Route(action) => route::run(&agent, &action, terminal),
         Action::Set(args) => set::run(&agent, &args, terminal),
         Action::Prime(args) => prime::run(&agent, args),
         Action::Doctor(args) => doctor::run(&agent, args, names, backend, terminal),

@@ -7,6 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use weave_proto::local::members::{AbsenceMark, MembersRequest};
 use weave_proto::local::status::{MembershipStatus, Status};
+use weave_proto::routes;
 use weave_settings::shared;
 use weave_settings::sources::Source;
 use weave_settings::table::{DefaultRule, Setting, TABLE, Values};
@@ -192,6 +193,7 @@ fn shown_value(status: &Status, values: &Values, setting: &Setting) -> Option<St
 
 fn show(status: &Status, output: &JsonArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let mut values = mesh_values(status);
+    values.remove(routes::SETTING);
     for setting in shared_settings().filter(|setting| setting.default_rule == DefaultRule::AlwaysShown) {
         values.entry(setting.name.to_owned()).or_insert_with(|| setting.default.to_owned());
     }

@@ -6,9 +6,9 @@
 
 use std::num::NonZeroU16;
 
-use weave_proto::PeerName;
 use weave_proto::ipv6::IPV6_MIN_MTU;
 use weave_proto::peer::members::InvitationId;
+use weave_proto::{PeerName, routes};
 
 use crate::table::{
     ENCRYPT, GATEWAYS, IPV6_PREFIX, MTU, NO_GATEWAY, Setting, Sharing, TEMPORARY, TRUSTED_SUBNETS, Values,
@@ -34,6 +34,8 @@ pub enum SharedSettingsError {
     GatewaysInOpenMesh,
     #[error("encrypt= would end encryption on some nodes: if you want that, set encrypt=false first")]
     EncryptionUnset,
+    #[error("change routes with `weave route add` and `weave route remove`")]
+    Routes,
 }
 
 /// The shared settings that depend on each other.
@@ -98,6 +100,9 @@ pub fn check_changes(
 ) -> Result<(), SharedSettingsError> {
     let mut after = before.clone();
     for (key, value) in changes {
+        if key == routes::SETTING {
+            return Err(SharedSettingsError::Routes);
+        }
         if value.is_empty() {
             after.remove(key);
             continue;
@@ -248,6 +253,13 @@ mod tests {
             check("no-gateway=true gateways=node", "no-gateway="),
             Err(SharedSettingsError::GatewaysInOpenMesh)
         );
+    }
+
+    #[test]
+    fn routes_cannot_be_set_or_removed_as_a_setting() {
+        assert_eq!(check("", "routes={}"), Err(SharedSettingsError::Routes));
+        assert_eq!(check("routes={}", "routes="), Err(SharedSettingsError::Routes));
+        assert_eq!(check("routes={}", "multicast=true"), Ok(()));
     }
 
     #[test]

@@ -3,8 +3,8 @@
 mod invocation;
 
 use serde::{Deserialize, Serialize};
-use weave_proto::PeerName;
 use weave_proto::peer::members::MemberList;
+use weave_proto::{PeerName, routes};
 
 use crate::table::{ENCRYPT, GATEWAYS, NO_GATEWAY, Setting, Sharing, TABLE, Values};
 use crate::values::{SWITCH_OFF, SWITCH_ON, list_items};
@@ -178,6 +178,7 @@ impl MeshValues {
 /// Returns the options that the values of `weave set` give to a member.
 pub fn options_of_member(shared: &Values, member: PeerName) -> Values {
     let mut options = shared.clone();
+    options.remove(routes::SETTING);
     // Unknown names stay, so that the node reports that it cannot apply them.
     options.retain(|name, _| Setting::named(name).is_none_or(Setting::has_option));
     if is_gateway(shared, member) {

@@ -16,7 +16,8 @@ const HOLD_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The problems that hold new containers. The addresses of a node that is not admitted may belong to others
 /// by now.
-const HOLDS: [ProblemKind; 2] = [ProblemKind::NotAdmitted, ProblemKind::AwaitedSettings];
+const HOLDS: [ProblemKind; 3] =
+    [ProblemKind::NotAdmitted, ProblemKind::AwaitedSettings, ProblemKind::MissingRoutes];
 
 /// Whether a node works with the settings and policies of a list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -102,8 +103,8 @@ impl AppliedHandle {
         Ok(())
     }
 
-    /// Returns how far the node is with a list. It has applied the list when the kernel has the settings and
-    /// the policies.
+    /// Returns how far the node is with a list. It has applied the list when the kernel has the settings, the
+    /// policies and the routes.
     pub fn state(&self, list: &MemberList, node: &NodeStatus) -> Applied {
         if let Some(reason) = self.note(ProblemKind::AwaitedSettings) {
             return Applied::Pending(reason);
@@ -118,6 +119,11 @@ impl AppliedHandle {
 
         if let Some(reason) = kernel_delay(node) {
             return Applied::Pending(reason.to_owned());
+        }
+        match weave_routes::stored::read(list) {
+            Ok(routes) if routes.iter().eq(node.routes.iter().map(|status| &status.route)) => {}
+            Ok(_) => return Applied::Pending("the agent is applying the routes".to_owned()),
+            Err(error) => return Applied::Failed(error.to_string()),
         }
         self.obstacle(&list.settings.value).map_or(Applied::Yes, Applied::Failed)
     }

@@ -13,6 +13,7 @@ pub mod peers;
 pub mod problems;
 pub mod processor;
 pub mod render;
+pub mod routes;
 #[cfg(any(test, feature = "testing"))]
 #[allow(clippy::unwrap_used, clippy::unwrap_in_result, reason = "only tests use this module")]
 pub mod samples;

@@ -5,11 +5,13 @@ pub mod schema;
 
 use weave_proto::local::status::{
     AllocationStatus, CacheState, ConnectionState, ConnectionStatus, ControlTrust, DataEncryption,
-    DeniedPackets, EncryptionStatus, FlowCacheStatus, FlowLogStatus, IpamStatus, MethodName, MethodStatus,
-    NamespaceConnections, NodeStatus, PeerLinkStatus, PeerStatus, PolicyStatus, RingEntryStatus,
-    RouterStatus, ShareStatus, ShortcutStatus, Status, TargetStatus, WireStatus,
+    DeniedPackets, EncryptionStatus, ExitState, ExitStatus, FlowCacheStatus, FlowLogStatus, IpamStatus,
+    MethodName, MethodStatus, NamespaceConnections, NodeStatus, PeerLinkStatus, PeerStatus, PolicyStatus,
+    RingEntryStatus, RouteStatus, RouterStatus, ShareStatus, ShortcutStatus, Status, TargetStatus,
+    WireStatus,
 };
 use weave_proto::peer::{UniverseId, WireVersion};
+use weave_proto::routes::{Destination, ExitNode, Route};
 use weave_proto::{AddressRange, Nickname, PeerName, PeerUid};
 
 use crate::problems::ProblemTracker;
@@ -210,6 +212,28 @@ fn router_status() -> RouterStatus {
         terminations: 5,
         refused: [("update for a range I own".to_owned(), 1)].into(),
         ..RouterStatus::default()
+    }
+}
+
+/// Returns a default route of the namespace `billing` through node2 and node3, which have these states. The first
+/// ready one is active.
+pub fn route(states: [ExitState; 2]) -> RouteStatus {
+    let via = [2, 3].map(|number| ExitNode { node: format!("node{number}"), peer: Some(peer(number)) });
+    let exits = via.iter().zip(states).map(|(exit, state)| ExitStatus {
+        node: exit.node.clone(),
+        state,
+        reason: None,
+    });
+    RouteStatus {
+        active: states.iter().position(|state| *state == ExitState::Ready).map(|index| via[index].clone()),
+        exits: exits.collect(),
+        problems: Vec::new(),
+        route: Route {
+            to: Destination::Default,
+            via: via.into(),
+            from: vec!["billing".to_owned()],
+            except: Vec::new(),
+        },
     }
 }
 

@@ -154,3 +154,33 @@ groups:
           summary: '{{ $labels.instance }} and {{ $value }} other nodes have different mesh secrets.'
           description: Run `weave status connections` on {{ $labels.instance }}. It names these nodes.
           runbook: docs/reference/metrics.md#weavesecretsdiffer
+
+      - alert: WeaveRouteDown
+        expr: count by (job, destination, from) (weave_route_up{job="weave"} == 0)
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: The route to {{ $labels.destination }} from {{ $labels.from }} does not work on {{ $value }} nodes.
+          description: Its connections fail there. `weave check` names the nodes and the reasons.
+          runbook: docs/reference/metrics.md#weaveroutedown
+
+      - alert: WeaveExitNodeDown
+        expr: count by (job, destination, from, exit) (weave_route_exit_ready{job="weave"} == 0)
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $value }} nodes cannot use {{ $labels.exit }} for the route to {{ $labels.destination }} from {{ $labels.from }}.'
+          description: The route uses its other exit nodes, if it has any. `weave route list` has the reason.
+          runbook: docs/reference/metrics.md#weaveexitnodedown
+
+      - alert: WeaveRoutesNotApplied
+        expr: count by (job, cause) (weave_problem_causes{job="weave", cause=~"StaleRoutes|UnsupportedRoutes"} > 0)
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: Some nodes do not apply the current routes.
+          description: Their containers may leave with an unexpected address. `weave status` says why.
+          runbook: docs/reference/metrics.md#weaveroutesnotapplied

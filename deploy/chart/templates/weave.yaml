@@ -64,6 +64,20 @@ metadata:
   namespace: kube-system
   labels:
     name: {{ $name }}
+{{- with .Values.routes }}
+---
+# The routes through other Nodes. The agents apply a change without restarting.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: weave-net-routes
+  namespace: kube-system
+  labels:
+    name: {{ $name }}
+data:
+  routes.yaml: |
+    {{- toYaml . | nindent 4 }}
+{{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
@@ -148,6 +162,11 @@ rules:
     resources: [configmaps]
     resourceNames: [weave-net-universe, weave-net-outside]
     verbs: [get, list, watch, patch]
+  # The routes through other Nodes, if you create this ConfigMap: see docs/tasks/routes.md. The agents cannot write it.
+  - apiGroups: [""]
+    resources: [configmaps]
+    resourceNames: [weave-net-routes]
+    verbs: [list, watch]
   # To warn of an update strategy that would stop encrypted packets, and to stop a rollout that fails.
   - apiGroups: [apps]
     resources: [daemonsets]

@@ -29,7 +29,7 @@ pub(super) fn lock_preview(agent: &AgentClient, kubernetes_advice: &str) -> Comm
 }
 
 /// Returns the status of a node that has nothing to do with Kubernetes.
-pub(super) fn standalone_status(agent: &AgentClient, kubernetes_advice: &str) -> CommandResult<Status> {
+pub(crate) fn standalone_status(agent: &AgentClient, kubernetes_advice: &str) -> CommandResult<Status> {
     let status = agent.status()?;
     ensure_standalone(agent, &status, kubernetes_advice)?;
     Ok(status)

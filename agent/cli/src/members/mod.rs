@@ -16,10 +16,11 @@ pub(super) mod revoke;
 mod risks;
 mod rollout;
 
-pub(super) use checks::{admin_status, locked_status};
+pub(super) use checks::{admin_status, locked_status, standalone_status};
 pub(super) use consequences::consequences;
 pub(super) use old_agents::refuse_old_agents;
 pub(super) use outcome::{
-    Change, Details, Outcome, PolicyWithoutContainers, RemovedObjects, UnselectedContainer, report,
+    AffectedContainer, Change, Details, Outcome, PolicyWithoutContainers, RemovedObjects,
+    UnselectedContainer, report,
 };
 pub(super) use rollout::{Goal, wait_for_nodes};

@@ -3,6 +3,7 @@
 use serde::Serialize;
 use weave_policy::Labels;
 use weave_proto::PeerName;
+use weave_proto::routes::Route;
 
 use super::rollout::Rollout;
 use crate::closed_pipe::DiscardIfClosed;
@@ -44,6 +45,12 @@ pub(crate) enum Details {
         changes: Vec<Change>,
         selects_nothing: Vec<PolicyWithoutContainers>,
     },
+    Routes {
+        /// The running containers to which the added or removed route applies.
+        containers: Vec<AffectedContainer>,
+        /// All routes after the change.
+        routes: Vec<Route>,
+    },
     DryRun {
         /// What the policies would newly allow. `None` if the mesh has them already.
         #[serde(skip_serializing_if = "Option::is_none")]
@@ -66,6 +73,15 @@ pub(crate) struct Change {
     pub key: &'static str,
     pub new: Option<String>,
     pub old: Option<String>,
+}
+
+/// A container whose traffic a change of the routes redirects.
+#[derive(Serialize)]
+pub(crate) struct AffectedContainer {
+    pub name: String,
+    /// `None` if its labels are unknown.
+    pub namespace: Option<String>,
+    pub node: String,
 }
 
 /// A new policy that selects none of the containers in its namespace.

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use weave_os::time::timestamp;
 use weave_proto::PeerName;
 use weave_proto::local::status::{Obstacle, PeerStatus, Status};
+use weave_proto::routes::Route;
 use weave_proto::text::abridged;
 use weave_status::membership::settings_naming;
 
@@ -24,6 +25,7 @@ pub(super) fn risks(status: &Status, revoked: &BTreeSet<PeerName>) -> Vec<String
     let online = OnlinePeers { leaving, staying };
 
     let mut risks = risks_in_member_list(status, revoked);
+    risks.extend(status.node.routes.iter().filter_map(|state| risk_for_route(&state.route, revoked)));
     // A revoked node that is online would have brought this node's member list up to date.
     if online.leaving.is_empty() && leaves_one_member(status, revoked) {
         risks.push(TAKES_ALL_ADDRESSES.to_owned());
@@ -34,6 +36,22 @@ pub(super) fn risks(status: &Status, revoked: &BTreeSet<PeerName>) -> Vec<String
     }
     risks.extend(risks_for_paths(status, revoked, &online.staying));
     risks
+}
+
+/// Says what becomes of a route that leads through revoked peers.
+fn risk_for_route(route: &Route, revoked: &BTreeSet<PeerName>) -> Option<String> {
+    let members = route.via.iter().filter_map(|exit| Some((exit.peer?, &exit.node)));
+    let (leaving, staying): (Vec<_>, Vec<_>) = members.partition(|(peer, _)| revoked.contains(peer));
+    if leaving.is_empty() {
+        return None;
+    }
+    let names = abridged(leaving.iter().map(|(_, name)| name), MAX_NAMED);
+    let effect =
+        if staying.is_empty() { "Its connections will fail" } else { "It will use its other exit nodes" };
+    Some(format!(
+        "the route to {route} leads through {names}. {effect}, even if a new node gets the same name: change it with \
+         `weave route add`"
+    ))
 }
 
 /// The other reachable peers, by whether they are to be revoked.

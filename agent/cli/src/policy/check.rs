@@ -43,7 +43,12 @@ pub(crate) fn check(agent: &AgentClient, args: &CheckArgs, terminal: &mut Termin
             cluster: &manifests.cluster,
             origin: Origin::Manifests { services: &manifests.services },
         };
-        return answer(&objects, &Question { from, to, port, mesh_name: None }, args.output, terminal);
+        return answer(
+            &objects,
+            &Question { from, to, port, mesh_name: None, route: None },
+            args.output,
+            terminal,
+        );
     }
     print_pairs(&manifests.cluster, args.output, terminal)
 }

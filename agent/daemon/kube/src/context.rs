@@ -6,6 +6,7 @@ use tokio::sync::{mpsc, watch};
 use weave_cni_server::conflist::KubeletConflist;
 use weave_controllers::attachment::standing::Membership;
 use weave_controllers::identity::OwnPods;
+use weave_controllers::routes::RouteFeed;
 use weave_event_loop::EventLoopHandle;
 use weave_node::policy::PolicyHandle;
 use weave_policy::Change;
@@ -41,6 +42,8 @@ pub struct AgentContext {
     pub notes: Notes,
     /// Whether this peer is a confirmed member of the mesh, and so may give addresses to new pods.
     pub membership: watch::Sender<Membership>,
+    /// Receives the routes through other nodes.
+    pub routes: RouteFeed,
     /// The queue of the task that enforces network policies. `None` if they are not enforced.
     pub policy_changes: Option<mpsc::Sender<Change>>,
     /// Reads the state of the task that enforces network policies.

@@ -8,6 +8,7 @@
 //!   Secret ────────> the cluster secret: filled by the first agent, copied to each node
 //!   ConfigMap ─────> the first split of the range: filled by the first agent
 //!   ConfigMap <────> the machines outside the cluster, with a copy of the ring
+//!   ConfigMap ─────> the routes through other nodes
 //!   agent status ──> the conflist, conditions of the Node, Events
 //!   policies, pods, namespaces, Nodes ──> the task that enforces network policies
 //! ```
@@ -33,6 +34,7 @@
 //! | secret `weave-net-secret`, own namespace | get, list, watch, patch | [`secret`] |
 //! | configmap `weave-net-universe`, own namespace | get, list, watch, patch | [`universe`] |
 //! | configmap `weave-net-outside`, own namespace | get, list, watch, patch | [`outside`] |
+//! | configmap `weave-net-routes`, own namespace | list, watch | [`routes`] |
 //! | configmaps `kube-proxy` and `kubeadm-config` | get | [`pod_cidr`] |
 //! | the own daemonset | get | [`update_strategy`], [`rollout`] |
 //! | events | list | [`cni_dirs`] |
@@ -71,6 +73,7 @@ mod problems;
 mod registration;
 mod report;
 mod rollout;
+mod routes;
 mod scheduling;
 mod secret;
 mod service_lookup;
@@ -207,6 +210,11 @@ impl Cluster {
     #[must_use]
     pub fn after_ready_agent(self, follows_ready_agent: bool) -> Self {
         Self { follows_ready_agent, ..self }
+    }
+
+    /// Returns whether the store had a ring at the start, so that an agent has run in the cluster before.
+    pub const fn has_ring(&self) -> bool {
+        self.has_ring
     }
 
     /// Returns access to objects in the namespace of the agents.

@@ -24,6 +24,7 @@ impl Cluster {
                 self.watch_api_server(&context),
                 self.sync_secret(&context),
                 self.sync_universe(&context),
+                Box::pin(self.sync_routes(&context)),
                 self.check_ipv6_range(&context),
                 Box::pin(self.sync_roster(&context)),
                 self.reclaim_gone_peers(&context),

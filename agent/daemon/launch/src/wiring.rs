@@ -137,8 +137,8 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     let shared = SharedHandles { settings: published.subscribe(), node: prepared.node, notes };
     let (mut wiring, channels) = Wiring::new(settings, router, &identity, static_status, shared);
     wiring.report_obstacles(settings, &trust, tunnel_error.as_deref());
-    if cluster.as_ref().is_some_and(|cluster| cluster.is_unregistered) {
-        wiring.membership.send_replace(Membership::Unregistered);
+    if let Some(cluster) = &cluster {
+        wiring.restore_cluster_state(cluster);
     }
 
     let credentials = Credentials { identity, secrets, secret_file: trust.secret_file };

@@ -57,6 +57,9 @@ pub enum End {
         /// the source.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         gateway: Option<String>,
+        /// The exit node of the route by which the source has reached this destination.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        exit: Option<String>,
     },
     /// More outside hosts than the log lists: the clients of a public server, or the addresses of a name.
     Hosts {
@@ -66,6 +69,9 @@ pub enum End {
         /// As for a single host.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         gateway: Option<String>,
+        /// As for a single host.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        exit: Option<String>,
     },
     /// An address in the range of pods. No pod had it, or the agent of its node did not name it.
     Unnamed {
@@ -160,8 +166,23 @@ impl Workload {
 impl End {
     /// Returns an outside host, with the names that the source has resolved to its address.
     pub fn outside(address: IpAddr, domains: impl IntoIterator<Item = String>) -> Self {
+        Self::behind_exit(address, domains, None)
+    }
+
+    /// Like [`Self::outside`], for a host that the source may have reached through an exit node.
+    pub fn behind_exit(
+        address: IpAddr,
+        domains: impl IntoIterator<Item = String>,
+        exit: Option<String>,
+    ) -> Self {
         let mut domains = BTreeSet::from_iter(domains).into_iter();
-        Self::Outside { address, domain: domains.next(), other_domains: domains.collect(), gateway: None }
+        Self::Outside {
+            address,
+            domain: domains.next(),
+            other_domains: domains.collect(),
+            gateway: None,
+            exit,
+        }
     }
 
     /// Returns all domain names of outside hosts.
@@ -218,8 +239,9 @@ impl End {
                 name.len() + size_of::<Workload>() + workload.text_bytes()
             }
             Self::Container { name, workload: None } | Self::Node { name, .. } => name.len(),
-            Self::Outside { gateway, .. } | Self::Hosts { gateway, .. } => {
-                self.domains().chain(gateway.as_deref()).map(|name| size_of::<String>() + name.len()).sum()
+            Self::Outside { gateway, exit, .. } | Self::Hosts { gateway, exit, .. } => {
+                let names = self.domains().chain(gateway.as_deref()).chain(exit.as_deref());
+                names.map(|name| size_of::<String>() + name.len()).sum()
             }
             Self::Unnamed { .. } | Self::Many => 0,
         };
@@ -244,7 +266,11 @@ impl fmt::Display for End {
             Self::Hosts { .. } if domains.is_empty() => f.write_str("(outside hosts)"),
             Self::Hosts { .. } => write!(f, "{domains} (many addresses)"),
             Self::Many => f.write_str("(many)"),
+        }?;
+        if let Self::Outside { exit: Some(node), .. } | Self::Hosts { exit: Some(node), .. } = self {
+            write!(f, " via {node}")?;
         }
+        Ok(())
     }
 }
 

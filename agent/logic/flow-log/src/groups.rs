@@ -36,12 +36,12 @@ pub(crate) fn host_group(key: &FlowKey) -> Option<FlowKey> {
     }
 }
 
-/// Returns the end for all hosts with the names and the gateway of this one. `None` unless it is an outside
-/// host.
+/// Returns the end for all hosts with the names, the gateway and the exit node of this one. `None` unless it is
+/// an outside host.
 fn as_hosts(end: &End) -> Option<Arc<End>> {
-    let End::Outside { gateway, .. } = end else { return None };
+    let End::Outside { gateway, exit, .. } = end else { return None };
     let domains = end.domains().map(str::to_owned).collect();
-    Some(Arc::new(End::Hosts { domains, gateway: gateway.clone() }))
+    Some(Arc::new(End::Hosts { domains, gateway: gateway.clone(), exit: exit.clone() }))
 }
 
 /// Returns whether `key` is that of a single host of the group.

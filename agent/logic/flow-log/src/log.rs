@@ -283,7 +283,7 @@ fn as_outside_clients(key: &FlowKey) -> Option<FlowKey> {
     if !lacks_only_source {
         return None;
     }
-    let source = Arc::new(End::Hosts { domains: Vec::new(), gateway: None });
+    let source = Arc::new(End::Hosts { domains: Vec::new(), gateway: None, exit: None });
     Some(FlowKey { source, ..key.clone() })
 }
 

@@ -9,8 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use weave_proto::PeerName;
 use weave_proto::peer::members::{Change, MemberList, Stamp, Stamped};
+use weave_proto::{PeerName, routes};
 
 use crate::changes::{Draft, LAST_INHERITED_NUMBER};
 use crate::differences::{LOCKED, POLICIES, differing_keys, stamp_of, value_or_empty, values};
@@ -225,6 +225,8 @@ impl Journal {
                 texts.push("policies apply, although there were none".to_owned());
             } else if key == POLICIES {
                 texts.push(format!("the policies {lost} were replaced"));
+            } else if key == routes::SETTING {
+                texts.push("a change of the routes is undone, so check `weave route list`".to_owned());
             } else {
                 texts.push(format!("{key}={lost} became {key}={}", value_or_empty(&present, key)));
             }

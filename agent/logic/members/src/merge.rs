@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_proto::peer::members::{MemberList, SeenStamps, SignedList, Stamp, Stamped};
+use weave_proto::routes;
 
 /// The values of `weave set`, by key.
 pub(crate) type Values = BTreeMap<String, String>;
@@ -45,7 +46,7 @@ pub(crate) fn heads<'a, T>(
     heads
 }
 
-/// Returns the settings with the highest stamp, and the protections of all lists.
+/// Returns the settings with the highest stamp, the protections of all lists, and the latest routes.
 pub(crate) fn safest_settings(lists: &[&MemberList]) -> Values {
     let Some(latest) = lists.iter().map(|list| &list.settings).max() else { return Values::new() };
     let mut values = latest.value.clone();
@@ -53,6 +54,12 @@ pub(crate) fn safest_settings(lists: &[&MemberList]) -> Values {
         if PROTECTIONS.contains(&(key.as_str(), value.as_str())) {
             values.insert(key.clone(), value.clone());
         }
+    }
+    // A list that lacks routes may never have seen them, and containers would then leave through their own node.
+    let with_routes =
+        lists.iter().filter_map(|list| Some((&list.settings, list.settings.value.get(routes::SETTING)?)));
+    if let Some((_, latest_routes)) = with_routes.max() {
+        values.insert(routes::SETTING.to_owned(), latest_routes.clone());
     }
     values
 }

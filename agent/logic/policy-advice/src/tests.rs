@@ -98,6 +98,7 @@ fn rule_with_a_named_port_is_an_opening() {
 fn host_behind_a_gateway_is_not_judged_by_its_address() {
     let db = pod("shop/db", "app=db");
     let routed = End::Outside {
+        exit: None,
         address: [192, 0, 2, 1].into(),
         domain: None,
         other_domains: Vec::new(),

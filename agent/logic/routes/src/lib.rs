@@ -5,6 +5,8 @@
 mod list;
 mod rules;
 pub mod stored;
+#[cfg(test)]
+mod tests;
 
 pub use self::list::{RouteList, covers, selects};
 pub use self::rules::{MAX_EXCEPTIONS, MAX_EXITS, MAX_NAMESPACES, MAX_ROUTES, RouteError, UNROUTED};

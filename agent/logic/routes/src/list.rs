@@ -71,6 +71,16 @@ impl RouteList {
         Self::new(routes)
     }
 
+    /// Returns the list in which each exit node has the peer that `peer_of` finds for its name.
+    #[must_use]
+    pub fn with_peers(&self, peer_of: impl Fn(&str) -> Option<PeerName>) -> Self {
+        let mut routes = self.to_vec();
+        for exit in routes.iter_mut().flat_map(|route| &mut route.via) {
+            exit.peer = peer_of(&exit.node);
+        }
+        Self(routes.into())
+    }
+
     /// Checks the routes against the addresses of pods.
     ///
     /// # Errors

@@ -70,6 +70,10 @@ pub enum RouteError {
     Ambiguous { first: String, second: String, containers: String },
     #[error("{0} is not a member of the mesh: `weave nodes` lists the members")]
     NoMember(String),
+    #[error(
+        "a mesh with routes must stay locked: first remove those of `weave route list` with `weave route remove`"
+    )]
+    NeedsLock,
     #[error("the route to {0} applies to all containers, so remove it without --from")]
     ForAll(Destination),
     #[error("the routes to {to} apply only to some namespaces, so name them: --from {namespaces}")]
@@ -120,7 +124,7 @@ fn check_exits(route: &Route) -> Result<(), RouteError> {
         return Err(RouteError::NoExit(route.to));
     }
     for (index, exit) in route.via.iter().enumerate() {
-        if route.via.iter().take(index).any(|earlier| exit.peer.is_some() && earlier.peer == exit.peer) {
+        if route.via.iter().take(index).any(|earlier| earlier.node == exit.node) {
             return Err(RouteError::RepeatedExit { to: route.to, node: exit.node.clone() });
         }
     }

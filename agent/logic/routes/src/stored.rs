@@ -8,14 +8,11 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use weave_proto::name::{bytes_from_hex, bytes_to_hex};
 use weave_proto::peer::members::{Member, MemberList};
-use weave_proto::routes::{Destination, ExitNode, Route};
+use weave_proto::routes::{Destination, ExitNode, Route, SETTING};
 use weave_proto::{Cidr, PeerKey, PeerName};
 
 use crate::list::RouteList;
 use crate::rules::RouteError;
-
-/// The name of the setting. A mesh without routes does not have it.
-pub const KEY: &str = "routes";
 
 /// Why the routes of a member list cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -47,7 +44,7 @@ struct StoredRoute {
 /// # Errors
 /// Returns an error if a later version has written routes that this one does not understand.
 pub fn read(list: &MemberList) -> Result<RouteList, StoredError> {
-    let Some(value) = list.settings.value.get(KEY) else { return Ok(RouteList::default()) };
+    let Some(value) = list.settings.value.get(SETTING) else { return Ok(RouteList::default()) };
     let stored: StoredRoutes = serde_json::from_str(value).map_err(|error| StoredError(error.to_string()))?;
 
     let mut routes = Vec::new();
@@ -85,14 +82,13 @@ pub fn write(routes: &RouteList, list: &MemberList) -> serde_json::Result<String
     serde_json::to_string(&StoredRoutes { routes, keys })
 }
 
-/// Returns the route with the listed nicknames of its exit nodes.
+/// Checks that a new route leads through members.
 ///
 /// # Errors
 /// Returns an error if an exit node is no member.
-pub fn through_members(mut route: Route, list: &MemberList) -> Result<Route, RouteError> {
-    for exit in &mut route.via {
-        let member = exit.peer.and_then(|name| list.member(name));
-        exit.node = member.ok_or_else(|| RouteError::NoMember(exit.node.clone()))?.nickname.to_string();
+pub fn check_members(route: &Route, list: &MemberList) -> Result<(), RouteError> {
+    match route.via.iter().find(|exit| exit.peer.and_then(|name| list.member(name)).is_none()) {
+        Some(exit) => Err(RouteError::NoMember(exit.node.clone())),
+        None => Ok(()),
     }
-    Ok(route)
 }

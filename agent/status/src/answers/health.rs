@@ -4,7 +4,7 @@ use serde::de::IgnoredAny;
 use serde::ser::SerializeStruct;
 use serde::{Deserialize, Serialize, Serializer};
 use weave_proto::local::control::Failure;
-use weave_proto::local::status::{ProblemStatus, Status};
+use weave_proto::local::status::{NodeStatus, ProblemStatus, Status};
 use weave_proto::peer::Query;
 use weave_reporting::notes::ProblemKind;
 
@@ -83,6 +83,7 @@ pub fn brief(status: &Status) -> Status {
         started_at: status.started_at,
         problems: status.problems.clone(),
         waiting_for: status.waiting_for.clone(),
+        node: NodeStatus { routes: status.node.routes.clone(), ..NodeStatus::default() },
         ..Status::starting(status.name, status.nickname.clone(), status.uid)
     }
 }

@@ -57,6 +57,8 @@ pub enum ProblemCategory {
     NoPath,
     /// Servers behind a Service see the address of a node in place of that of their client.
     HiddenClients,
+    /// A route through other nodes has no working exit node, or fails on this node.
+    BrokenRoute,
     /// Known peers cannot be reached, directly or through others.
     UnreachablePeers,
     /// Attempts to connect fail, or the agent refuses connections.
@@ -67,6 +69,8 @@ pub enum ProblemCategory {
     FewAddresses,
     /// Packets are dropped repeatedly, for a reason that points at a fault.
     DroppedPackets,
+    /// A route works, but one of its exit nodes does not.
+    FailedExitNode,
     /// Any other warning.
     Warning,
     /// A kind of a later version.
@@ -76,17 +80,19 @@ pub enum ProblemCategory {
 
 impl ProblemCategory {
     /// Every category that this version reports.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 13] = [
         Self::NotReady,
         Self::NodeNotConfigured,
         Self::LostContainers,
         Self::NoPath,
         Self::HiddenClients,
+        Self::BrokenRoute,
         Self::UnreachablePeers,
         Self::FailedConnections,
         Self::SlowPath,
         Self::FewAddresses,
         Self::DroppedPackets,
+        Self::FailedExitNode,
         Self::Warning,
     ];
 
@@ -98,11 +104,13 @@ impl ProblemCategory {
             Self::LostContainers => "lost_containers",
             Self::NoPath => "no_path",
             Self::HiddenClients => "hidden_clients",
+            Self::BrokenRoute => "broken_route",
             Self::UnreachablePeers => "unreachable_peers",
             Self::FailedConnections => "failed_connections",
             Self::SlowPath => "slow_path",
             Self::FewAddresses => "few_addresses",
             Self::DroppedPackets => "dropped_packets",
+            Self::FailedExitNode => "failed_exit_node",
             Self::Warning => "warning",
             Self::Other => "other",
         }
@@ -120,12 +128,14 @@ impl ProblemCategory {
             | Self::NodeNotConfigured
             | Self::LostContainers
             | Self::NoPath
-            | Self::HiddenClients => Severity::Error,
+            | Self::HiddenClients
+            | Self::BrokenRoute => Severity::Error,
             Self::UnreachablePeers
             | Self::FailedConnections
             | Self::SlowPath
             | Self::FewAddresses
             | Self::DroppedPackets
+            | Self::FailedExitNode
             | Self::Warning
             | Self::Other => Severity::Warning,
         }

@@ -85,6 +85,12 @@ fn chart_renders_the_plain_manifest_and_every_setting() -> Result<()> {
     );
     let refusal = unknown.err().map(|error| error.to_string()).unwrap_or_default();
     ensure!(refusal.contains("ipallocrange"), "an unknown setting is not refused: {refusal:?}");
+    check_rendered(
+        "routes[0].to=default,routes[0].via={a}",
+        "routes.yaml: |\n    - to: default\n      via:",
+    )?;
+    check_refused(render("routes[0].to=default,routes[0].via={a},routes[0].form={shop}"), "form")?;
+    check_refused(render("routes[0].to=default"), "via")?;
     check_rendered("maxUnavailable=3", "  maxUnavailable: 3")?;
     check_rendered("handover=true", "  maxSurge: 10%")
 }

@@ -17,6 +17,7 @@ mod outside_clients;
 mod pod_cidr;
 mod policies;
 mod push;
+mod routes;
 mod services;
 mod settings;
 mod token;

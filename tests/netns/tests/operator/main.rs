@@ -24,6 +24,7 @@ mod prometheus;
 mod readme;
 mod releases;
 mod robustness;
+mod routes;
 mod setting_sources;
 mod shared_settings;
 mod systemd;

@@ -17,6 +17,7 @@ mod lost_del;
 mod podman;
 mod policy_dir;
 mod printed_names;
+mod proxy_recipe;
 mod second_default_route;
 mod secondary_network;
 mod unusable_plugin;

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use serde_json::Value;
+use weave_proto::PeerName;
 use weave_proto::local::control::Failure;
+use weave_proto::local::status::RouteStatus;
 use weave_proto::peer::check::CheckReport;
 
 use super::{Line, Summary};
@@ -15,6 +17,9 @@ struct CheckDocument<'a> {
     problems: Vec<Line>,
     /// The answers, by peer name.
     reports: BTreeMap<String, NodeAnswer<'a>>,
+    /// The routes through other nodes as each node applies them, by peer name.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    routes: &'a BTreeMap<PeerName, Vec<RouteStatus>>,
     sample: bool,
 }
 
@@ -38,8 +43,13 @@ impl Summary {
             reports.insert(peer.to_string(), answer);
         }
 
-        let document =
-            CheckDocument { ok: self.is_ok(), problems: self.lines(), reports, sample: self.plan.is_sample };
+        let document = CheckDocument {
+            ok: self.is_ok(),
+            problems: self.lines(),
+            reports,
+            routes: &self.routes,
+            sample: self.plan.is_sample,
+        };
         serde_json::to_value(document)
     }
 }

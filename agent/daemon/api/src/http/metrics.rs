@@ -10,6 +10,7 @@
 
 mod peers;
 mod process;
+mod routes;
 mod samples;
 mod table;
 
@@ -101,6 +102,7 @@ impl Collector for Snapshot {
     fn encode(&self, encoder: DescriptorEncoder<'_>) -> Result<(), fmt::Error> {
         let mut out = Writer(encoder);
         out.status(&self.status)?;
+        out.routes(&self.status.node.routes)?;
         out.causes(&self.problems)?;
         out.recorder(&self.recorder)?;
         out.process(&self.process)

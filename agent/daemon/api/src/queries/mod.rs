@@ -36,7 +36,7 @@ use weave_os::time::unix_time;
 use weave_peer::MeshTrust;
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode};
-use weave_proto::local::status::Status;
+use weave_proto::local::status::{NodeStatus, RouteStatus, Status};
 use weave_proto::peer::Query;
 use weave_proto::peer::query::SignedQuery;
 use weave_router::{QueryId, QueryResult};
@@ -203,7 +203,9 @@ fn parse(text: &str) -> Result<Query, Failure> {
 /// Returns the part of a status that every member may read, and that `weave trace` needs. Problems and
 /// counters name containers and their destinations.
 fn only_paths(status: Status, denial: &Failure) -> Status {
+    let routes = status.node.routes.into_iter().map(|route| RouteStatus { problems: Vec::new(), ..route });
     Status {
+        node: NodeStatus { routes: routes.collect(), ..NodeStatus::default() },
         version: status.version,
         started_at: status.started_at,
         router: status.router,

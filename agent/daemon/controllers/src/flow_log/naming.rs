@@ -24,6 +24,7 @@ use weave_proto::peer::flows::MAX_ADDRESSES;
 use weave_router::NodeSnapshot;
 use weave_status::StatusReceiver;
 use weave_status::peers::host_names;
+use weave_status::routes::route_for;
 
 use super::clock;
 use super::local::LocalEnds;
@@ -316,15 +317,27 @@ impl Namer {
         let end = |address| self.flow_end(network, address, sighting.observation.time_ms, if_pending);
 
         let mut destination_end = end(destination)?;
-        if let End::Outside { address, .. } = *destination_end {
-            destination_end = Arc::new(End::outside(address, domains.iter().map(ToString::to_string)));
-        }
         let source_end = self.with_gateway(end(source)?, destination, network.snapshot);
+        if let End::Outside { address, .. } = *destination_end {
+            let exit = if sighting.key.is_denied { None } else { self.exit_node(&source_end, address) };
+            destination_end =
+                Arc::new(End::behind_exit(address, domains.iter().map(ToString::to_string), exit));
+        }
         Some(FlowKey {
             protocol,
             port,
             ..FlowKey::between(source_end, destination_end, sighting.key.verdict())
         })
+    }
+
+    /// Returns the exit node that now carries the connections of a container to an outside host. The kernel's
+    /// counters do not record it, so connections just before a failover can get the name of the next one.
+    fn exit_node(&self, source: &End, destination: IpAddr) -> Option<String> {
+        let (End::Workload(_) | End::Container { .. }) = source else { return None };
+        let status = self.status.borrow();
+        // Only the routes of all containers select an unknown namespace.
+        let route = route_for(&status.node.routes, source.namespace().unwrap_or_default(), destination)?;
+        Some(route.active.as_ref()?.node.clone())
     }
 
     /// Returns one end of a flow. `None` if it should wait for a name.
@@ -359,7 +372,8 @@ impl Namer {
             && !snapshot.own_ranges.iter().any(|range| range.contains(pod))
         {
             let gateway = Some(self.status.borrow().nickname.to_string());
-            return Arc::new(End::Outside { address, domain: None, other_domains: Vec::new(), gateway });
+            let other_domains = Vec::new();
+            return Arc::new(End::Outside { address, domain: None, other_domains, gateway, exit: None });
         }
         source
     }

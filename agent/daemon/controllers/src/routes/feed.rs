@@ -11,6 +11,8 @@ use weave_reporting::notes::{Notes, ProblemKind};
 use weave_routes::{RouteList, stored};
 use weave_state_files::data_dir::{DataFile, ROUTES, json};
 
+const WAITING: &str = "waiting for the routes through other nodes";
+
 /// The current routes. `None` until they are known, and never again afterwards.
 pub type RoutesReceiver = watch::Receiver<Option<RouteList>>;
 
@@ -38,38 +40,49 @@ impl RouteFeed {
         self.sender.borrow().clone()
     }
 
-    /// Publishes the routes, and ends the warnings about their source.
+    /// Publishes the routes, and only then releases the new containers that wait for them.
     pub fn set(&self, routes: RouteList) {
         let routes = Some(routes);
         self.sender.send_if_modified(|current| std::mem::replace(current, routes.clone()) != routes);
-        self.notes.set(ProblemKind::StaleRoutes, None);
-        self.notes.set(ProblemKind::MissingRoutes, None);
+        self.notes.show(ProblemKind::MissingRoutes, None);
     }
 
-    /// Shows why the current routes cannot be read.
-    pub fn report(&self, error: &str) {
+    /// Shows why the source has no usable routes. `None` ends that warning.
+    pub fn report(&self, error: Option<&str>) {
         if self.sender.borrow().is_some() {
-            let warning = format!("this node keeps its earlier routes: {error}");
-            self.notes.set(ProblemKind::StaleRoutes, Some(warning));
-        } else {
-            let reason = format!("waiting for the routes through other nodes: {error}");
-            self.notes.set(ProblemKind::MissingRoutes, Some(reason));
+            let warning = error.map(|error| format!("this node keeps its earlier routes: {error}"));
+            self.notes.set(ProblemKind::StaleRoutes, warning);
+        } else if let Some(error) = error {
+            self.notes.set(ProblemKind::MissingRoutes, Some(format!("{WAITING}: {error}")));
         }
     }
 
     /// Publishes the routes of a member list.
     pub fn follow_list(&self, list: &MemberList) {
-        match stored::read(list) {
-            Ok(routes) => self.set(routes),
-            Err(error) => self.report(&error.to_string()),
-        }
+        let error = stored::read(list).map(|routes| self.set(routes)).err();
+        self.report(error.map(|error| error.to_string()).as_deref());
     }
 
-    /// Publishes the routes that the cluster had during the last run, if they were saved.
-    pub fn load_saved(&self) {
-        match self.file.load(json) {
+    /// Publishes the routes that the cluster had during the last run. `has_run` says whether this node has been
+    /// in the cluster before.
+    pub fn load_saved(&self, has_run: bool) {
+        let saved: Option<RouteList> = if self.file.exists() {
+            self.file.load(json).flatten()
+        } else if has_run {
+            // The last agent had a version without routes.
+            Some(RouteList::default())
+        } else {
+            // This `null` tells a start after an early crash from an upgrade. The status shows a failed write.
+            if let Err(error) = self.file.write_json(&None::<RouteList>) {
+                tracing::debug!(%error, "cannot mark the routes as unknown");
+            }
+            None
+        };
+        match saved {
             Some(routes) => self.set(routes),
-            None => self.report("the API server has not sent them yet"),
+            None => {
+                self.notes.show(ProblemKind::MissingRoutes, Some(WAITING.to_owned()));
+            }
         }
     }
 

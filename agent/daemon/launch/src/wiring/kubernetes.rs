@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Result, bail};
 use tokio::sync::{mpsc, watch};
 use weave_cni_server::conflist::{self, KubeletConflist};
+use weave_controllers::attachment::standing::Membership;
 use weave_controllers::membership::secret_history;
 use weave_diagnose::doctor;
 use weave_kube::{AgentContext, RemovedForGood};
@@ -39,6 +40,14 @@ pub(super) struct ClusterParts {
 }
 
 impl Wiring {
+    /// Publishes what is known about the cluster without its API server. No task may run yet.
+    pub(super) fn restore_cluster_state(&self, joined: &ClusterMembership) {
+        if joined.is_unregistered {
+            self.membership.send_replace(Membership::Unregistered);
+        }
+        self.routes.load_saved(joined.cluster.has_ring());
+    }
+
     /// Starts the client of the API server. Also forwards each new status to the servers that `join_cluster`
     /// started earlier. Only then can they report that the node is ready, so the CNI socket must exist.
     pub(super) fn spawn_cluster(
@@ -71,6 +80,7 @@ impl Wiring {
             former_peer,
             notes: self.notes.clone(),
             membership: self.membership.clone(),
+            routes: self.routes.clone(),
             policy_changes,
             policies: traffic.policies.clone(),
             own_pods: if traffic.flow_log.is_on() { Some(self.identities.own_pods().clone()) } else { None },

@@ -17,15 +17,13 @@ impl Wiring {
     }
 }
 
-/// Returns the feed with the routes of the last run, so that they apply before any peer or the API server
-/// answers.
+/// Returns the feed with the routes of the stored member list, so that they apply before any peer answers. In
+/// Kubernetes, the caller loads the saved routes.
 pub(super) fn first_routes(settings: &Settings, members: &MembersView, notes: &Notes) -> RouteFeed {
     let feed = RouteFeed::new(&settings.paths.data_dir, notes);
-    if settings.kubernetes.kubernetes {
-        feed.set(RouteList::default());
-    } else if let Some(list) = &members.list {
+    if let Some(list) = &members.list {
         feed.follow_list(list);
-    } else if !settings.is_locked {
+    } else if !settings.is_locked && !settings.kubernetes.kubernetes {
         feed.set(RouteList::default());
     }
     feed

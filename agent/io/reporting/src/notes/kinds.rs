@@ -349,9 +349,9 @@ kinds! {
         /// A rule of DNAT diverts the TCP port for control connections.
         DivertedTcpPort: Warning,
         /// A route through other nodes has no working exit node, or fails on this node.
-        BrokenRoutes: Warning,
+        BrokenRoutes: BrokenRoute,
         /// A route works, but one of its exit nodes does not.
-        ExitNodes: Warning,
+        ExitNodes: FailedExitNode,
         /// The current routes cannot be read, so earlier ones apply.
         StaleRoutes: Warning,
         /// The routes cannot be saved.

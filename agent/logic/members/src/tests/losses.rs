@@ -35,6 +35,22 @@ fn policies(byte: u8) -> Change {
 }
 
 #[test]
+fn member_keeps_routes_that_a_restored_admin_node_never_saw() {
+    let mut admin = Node::locked(2);
+    let mut restored = admin.restored(1);
+    admin.command(&set("routes", "first"));
+    restored.command(&set("multicast", "true"));
+    let mut member = admin.peer(1);
+
+    member.learn_from(&restored);
+    restored.merge_with(&member);
+
+    for node in [member, restored] {
+        assert_eq!([node.setting("routes"), node.setting("multicast")], ["first", "true"]);
+    }
+}
+
+#[test]
 fn member_keeps_encrypting_until_the_fork_is_signed() {
     let mut admin = Node::locked(2);
     let mut restored = admin.restored(1);

@@ -62,7 +62,7 @@ fn advise(mut flows: Vec<Flow>) -> (Suggestion, Outcome) {
 
 #[test]
 fn each_doubt_has_one_comment_and_decides_the_outcome() {
-    let hosts = || End::Hosts { domains: Vec::new(), gateway: None };
+    let hosts = || End::Hosts { domains: Vec::new(), gateway: None, exit: None };
     let probed_job = flow(node("node1", "10.32.0.1"), end(&pod("shop/job", "app=job")), Protocol::Tcp, 80);
     for (flow, expected, part) in [
         (to_web(node("node1", "10.32.0.1"), 8080), Outcome::Safe, "10.96.0.10/32"),

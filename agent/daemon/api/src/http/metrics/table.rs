@@ -123,6 +123,13 @@ metrics! {
     CACHED_FLOWS = Weave Gauge "weave_flow_cache_flows" [] "Number of flows in the flow cache.";
     CACHED_PACKETS = Weave Counter "weave_flow_cache_packets" [] "Number of packets that the flow cache forwarded.";
 
+    ROUTE_UP = Weave Gauge "weave_route_up" ["destination", "from"]
+        "Whether a route through other nodes works on this node. `from` lists its namespaces, and is `all` without any.";
+    ROUTE_EXIT_READY = Weave Gauge "weave_route_exit_ready" ["destination", "from", "exit"]
+        "Whether an exit node is reachable from this node, and serves the route.";
+    ROUTE_EXIT_ACTIVE = Weave Gauge "weave_route_exit_active" ["destination", "from", "exit"]
+        "Whether this node sends the route's new connections through the exit node.";
+
     POLICIES = Weave Gauge "weave_policies" [] "Number of network policies that the agent knows.";
     POLICY_PODS = Weave Gauge "weave_policy_pods" []
         "Number of this node's pods to which network policies apply.";

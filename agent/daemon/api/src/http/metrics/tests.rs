@@ -3,12 +3,12 @@ use std::time::Duration;
 
 use weave_proto::codec::Kind as Message;
 use weave_proto::local::status::{
-    ConnectionState, MethodName, PeerTraffic, ReceivedTraffic, SessionStatus, TunnelStatus,
+    ConnectionState, ExitState, MethodName, PeerTraffic, ReceivedTraffic, SessionStatus, TunnelStatus,
 };
 use weave_reporting::notes::ProblemKind;
 use weave_status::problems::{Problem, ProblemTracker};
 use weave_status::samples::large::{mesh, mesh_with_faults};
-use weave_status::samples::{connection, nickname, peer, sample};
+use weave_status::samples::{connection, nickname, peer, route, sample};
 
 use super::table::Origin;
 use super::*;
@@ -278,13 +278,31 @@ fn counter_names_follow_each_format() {
 
 #[test]
 fn each_metric_of_the_table_is_written_once() {
-    let text = text(complete(), Format::OpenMetrics);
+    let mut status = complete();
+    status.node.routes = vec![route([ExitState::Ready; 2])];
+    let text = text(status, Format::OpenMetrics);
     let mut written: Vec<&str> =
         text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next()).collect();
     let mut expected: Vec<&str> = table::ALL.iter().map(|metric| metric.name).collect();
     written.sort_unstable();
     expected.sort_unstable();
     assert_eq!(written, expected);
+}
+
+#[test]
+fn route_has_series_for_itself_and_each_exit_node() {
+    let mut status = sample();
+    assert!(!samples(status.clone()).contains("weave_route_"));
+    status.node.routes = vec![route([ExitState::Unreachable, ExitState::Ready])];
+    let samples = samples(status);
+    for sample in [
+        r#"weave_route_up{destination="default",from="billing"} 1"#,
+        r#"weave_route_exit_ready{destination="default",from="billing",exit="node2"} 0"#,
+        r#"weave_route_exit_active{destination="default",from="billing",exit="node2"} 0"#,
+        r#"weave_route_exit_active{destination="default",from="billing",exit="node3"} 1"#,
+    ] {
+        assert!(samples.contains(sample), "{sample}: {samples}");
+    }
 }
 
 #[test]

@@ -6,8 +6,8 @@ use weave_members::ChangeError;
 use weave_proto::local::control::Failure;
 use weave_proto::local::members::MembersAnswer;
 use weave_proto::peer::members::{Change, MemberList};
-use weave_proto::routes::{Destination, Route};
-use weave_routes::{RouteList, stored};
+use weave_proto::routes::{Destination, Route, SETTING};
+use weave_routes::{RouteError, RouteList, stored};
 
 use super::{MemberCommands, invalid, refused};
 use crate::routes::support;
@@ -17,7 +17,7 @@ impl MemberCommands {
     pub(super) async fn add_route(&self, route: Route) -> Result<MembersAnswer, Failure> {
         let _editing = self.marking.lock().await;
         let (list, before) = self.editable_routes()?;
-        let route = stored::through_members(route, &list).map_err(invalid)?;
+        stored::check_members(&route, &list).map_err(invalid)?;
         let after = before.with(route).map_err(invalid)?;
         let ipv6_range = self.inviter.status.borrow().node.ipv6_range;
         after
@@ -53,11 +53,9 @@ impl MemberCommands {
         if view.is_admin
             && let Some(list) = view.list
             && list.locked.value
-            && list.settings.value.contains_key(stored::KEY)
+            && list.settings.value.contains_key(SETTING)
         {
-            return Err(refused(
-                "routes need a locked mesh: first remove those of `weave route list` with `weave route remove`",
-            ));
+            return Err(refused(RouteError::NeedsLock));
         }
         self.change(Change::Unlock).await
     }
@@ -78,7 +76,7 @@ impl MemberCommands {
         after: RouteList,
     ) -> Result<MembersAnswer, Failure> {
         let value = stored::write(&after, list).map_err(refused)?;
-        self.change(Change::Set([(stored::KEY.to_owned(), value)].into())).await?;
+        self.change(Change::Set([(SETTING.to_owned(), value)].into())).await?;
         Ok(MembersAnswer::Routes { before: before.into(), after: after.into() })
     }
 }

@@ -1,0 +1,253 @@
+//! `weave route`: adds, lists and removes the routes that send the traffic of containers through other nodes.
+
+mod effects;
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use clap::{Args, Subcommand};
+use weave_os::text::trim;
+use weave_proto::Cidr;
+use weave_proto::local::members::{MembersAnswer, MembersRequest};
+use weave_proto::local::status::{RouteStatus, Status};
+use weave_proto::routes::{Destination, ExitNode, Route};
+use weave_status::peers::{locked_membership, member_names, resolve_member, split_lists, unique_labels};
+use weave_status::render::Table;
+use weave_status::routes::{exit_names, failures, namespaces, remedy};
+
+use self::effects::{affected_containers, describe_addition, describe_removal};
+use super::client::AgentClient;
+use super::error::{CommandError, CommandResult};
+use super::members::{Details, Goal, Outcome, admin_status, report, standalone_status, wait_for_nodes};
+use super::terminal::{JsonArgs, Terminal};
+
+pub(super) const LONG_ABOUT: &str = "\
+Send the traffic of containers through another node, the exit node: to reach a private network behind that node, or to use its \
+address. If no exit node of a route works, the route's connections fail, and never leave through the container's own node.
+
+Change the routes on the admin node of a locked mesh. In Kubernetes, set the chart's value `routes`. No agent restarts.";
+
+pub(super) const EXAMPLES: &str = "\
+Examples:
+  weave route add 192.168.7.0/24 --via shop
+  weave route add default --via hub1,hub2 --from billing
+  weave route list
+  weave route remove default --from billing";
+
+const ADD: &str = "\
+Add a route, or replace the exit nodes and the exceptions of the route with the same destination and namespaces. If several routes \
+have an address, the longest prefix wins. A mesh can have 64 routes, each with up to 4 exit nodes.
+
+The command names the containers that use the route, and the nodes that have applied it. The exit status is 1 if a node cannot, and 4 \
+if a connected node is late. Absent nodes apply it when they return.";
+
+const IN_KUBERNETES: &str =
+    "set the chart's value `routes`, or the ConfigMap weave-net-routes: see docs/tasks/routes.md";
+const NOT_LOCKED: &str =
+    "routes need a locked mesh, in which only the admin node can redirect traffic: run `weave lock` first";
+
+/// How long the command waits for the nodes.
+const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long it then waits until this node has found a working exit node, and how often it looks.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The commands below `weave route`.
+#[derive(Debug, Clone, PartialEq, Eq, Subcommand)]
+pub(super) enum RouteAction {
+    /// Add a route, or change its exit nodes
+    #[command(long_about = ADD)]
+    Add(AddArgs),
+
+    /// List the routes, and the exit nodes that this node uses
+    List(JsonArgs),
+
+    /// Remove a route, or some of its namespaces
+    Remove(RemoveArgs),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(super) struct AddArgs {
+    #[command(flatten)]
+    selection: RouteSelection,
+
+    /// The exit nodes, the preferred one first
+    #[arg(long, value_name = "NODE,…", required = true)]
+    via: Vec<String>,
+
+    /// Parts of the destination to which the route does not apply
+    #[arg(long, value_name = "CIDR,…", value_delimiter = ',', value_parser = parse_exception)]
+    except: Vec<Cidr>,
+
+    #[command(flatten)]
+    output: JsonArgs,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+pub(super) struct RemoveArgs {
+    #[command(flatten)]
+    selection: RouteSelection,
+
+    #[command(flatten)]
+    output: JsonArgs,
+}
+
+/// What tells a route from the others.
+#[derive(Debug, Clone, PartialEq, Eq, Args)]
+struct RouteSelection {
+    /// A network, an address, or `default` for all outbound traffic of IPv4 and IPv6
+    #[arg(value_name = "DESTINATION", value_parser = |text: &str| trim(text).to_ascii_lowercase().parse::<Destination>())]
+    to: Destination,
+
+    /// Only the containers of these namespaces or Compose projects [default: all containers]
+    #[arg(long, value_name = "NAMESPACE,…", value_delimiter = ',', value_parser = parse_namespace)]
+    from: Vec<String>,
+}
+
+/// Returns the namespace, or that of a Compose project with this name.
+fn parse_namespace(text: &str) -> Result<String, &'static str> {
+    match trim(text) {
+        // `--from "$UNSET"` in a script must not select all containers.
+        "" => Err("name a namespace, or leave out --from for all containers"),
+        name => Ok(name.to_ascii_lowercase().replace('_', "-")),
+    }
+}
+
+fn parse_exception(text: &str) -> Result<Cidr, weave_proto::CidrError> {
+    let text = trim(text);
+    text.parse().map(Cidr::host).or_else(|_| text.parse())
+}
+
+pub(super) fn run(agent: &AgentClient, action: &RouteAction, terminal: &mut Terminal<'_>) -> CommandResult {
+    match action {
+        RouteAction::Add(args) => report(args.output, terminal, |terminal| add(agent, args, terminal)),
+        RouteAction::List(output) => list(&agent.status()?, *output, terminal),
+        RouteAction::Remove(args) => {
+            report(args.output, terminal, |terminal| remove(agent, &args.selection, terminal))
+        }
+    }
+}
+
+fn add(agent: &AgentClient, args: &AddArgs, terminal: &mut Terminal<'_>) -> CommandResult<Outcome> {
+    let status = status_for_change(agent, terminal)?;
+    let RouteSelection { to, mut from } = args.selection.clone();
+    from.sort();
+    from.dedup();
+    let route = Route { to, via: exit_nodes(&status, &args.via)?, from, except: args.except.clone() };
+    let (before, after) = change(agent, MembersRequest::AddRoute { route: route.clone() })?;
+
+    let containers = affected_containers(agent, &status, &route.from, terminal);
+    if before != after {
+        terminal.print_interim(&describe_addition(&route, &before, &containers));
+    }
+    let rollout = wait_for_nodes(agent, &status, Goal::Applied, ROLLOUT_TIMEOUT, terminal)?;
+    if let Some(state) = wait_for_exit(agent, &route)
+        && state.active.is_none()
+    {
+        let reasons = failures(&state);
+        let reasons = if reasons.is_empty() { "none has answered yet" } else { &reasons };
+        let remedy = remedy(&state, true);
+        terminal.print_notes([format!(
+            "no exit node works, so the route's connections fail: {reasons}; {remedy}"
+        )]);
+    }
+    let outcome = Outcome::changed_if(before != after);
+    Ok(outcome.with_details(Details::Routes { containers, routes: after }).with_rollout(rollout))
+}
+
+fn remove(agent: &AgentClient, args: &RouteSelection, terminal: &mut Terminal<'_>) -> CommandResult<Outcome> {
+    let status = status_for_change(agent, terminal)?;
+    let (before, after) =
+        change(agent, MembersRequest::RemoveRoute { to: args.to, from: args.from.clone() })?;
+
+    let mut containers = Vec::new();
+    if before == after {
+        terminal.print_notes([format!(
+            "there is no such route to {}: `weave route list` shows the routes",
+            args.to
+        )]);
+    } else {
+        let had_route =
+            |name: &&String| before.iter().any(|old| old.to == args.to && old.from.contains(name));
+        let from = Vec::from_iter(args.from.iter().filter(had_route).cloned());
+        containers = affected_containers(agent, &status, &from, terminal);
+        terminal.print_interim(&describe_removal(args.to, &from, &after, &containers));
+    }
+    let rollout = wait_for_nodes(agent, &status, Goal::Applied, ROLLOUT_TIMEOUT, terminal)?;
+    let outcome = Outcome::changed_if(before != after);
+    Ok(outcome.with_details(Details::Routes { containers, routes: after }).with_rollout(rollout))
+}
+
+/// Returns the status of the admin node. On any other node, the error says how routes are changed there.
+fn status_for_change(agent: &AgentClient, terminal: &mut Terminal<'_>) -> CommandResult<Status> {
+    if locked_membership(&standalone_status(agent, IN_KUBERNETES)?).is_none() {
+        return Err(CommandError::failed(NOT_LOCKED));
+    }
+    admin_status(agent, IN_KUBERNETES, terminal)
+}
+
+/// Finds the members that the operator names.
+fn exit_nodes(status: &Status, words: &[String]) -> CommandResult<Vec<ExitNode>> {
+    let members = unique_labels(member_names(status));
+    let mut exits = Vec::new();
+    for word in split_lists(status, words) {
+        let peer = resolve_member(status, &word)?;
+        // The agent refuses a revoked node.
+        exits.push(ExitNode { node: members.get(&peer).cloned().unwrap_or(word), peer: Some(peer) });
+    }
+    Ok(exits)
+}
+
+/// Sends a change to the agent. Returns the routes before and after it.
+fn change(agent: &AgentClient, request: MembersRequest) -> CommandResult<(Vec<Route>, Vec<Route>)> {
+    let MembersAnswer::Routes { before, after } = agent.members(request)? else {
+        return Err(agent.malformed("it sent no routes").into());
+    };
+    Ok((before, after))
+}
+
+/// Waits a moment until this node has an exit node for a route, and returns the route's state. `None` if the
+/// agent does not report it, which the rollout has shown already.
+fn wait_for_exit(agent: &AgentClient, route: &Route) -> Option<RouteStatus> {
+    let deadline = Instant::now() + EXIT_TIMEOUT;
+    loop {
+        let mut routes = agent.status().ok()?.node.routes.into_iter();
+        let state = routes.find(|state| state.route.to == route.to && state.route.from == route.from)?;
+        if state.active.is_some() || Instant::now() >= deadline {
+            return Some(state);
+        }
+        sleep(POLL_INTERVAL);
+    }
+}
+
+fn list(status: &Status, output: JsonArgs, terminal: &mut Terminal<'_>) -> CommandResult {
+    let routes = &status.node.routes;
+    if output.json {
+        return terminal.print_json(routes);
+    }
+    if routes.is_empty() {
+        return terminal.print_line("This node has no routes through other nodes.");
+    }
+
+    let has_exceptions = routes.iter().any(|state| !state.route.except.is_empty());
+    let mut table = Table::default();
+    let headings =
+        ["DESTINATION", "FROM", "VIA", "ACTIVE"].into_iter().chain(has_exceptions.then_some("EXCEPT"));
+    table.row(headings.map(str::to_owned));
+    let mut notes = Vec::new();
+    for state in routes {
+        let route = &state.route;
+        let active = state.active.as_ref().map_or("none", |exit| &exit.node);
+        let cells = [route.to.to_string(), namespaces(route), exit_names(route), active.to_owned()];
+        let except = Vec::from_iter(route.except.iter().map(Cidr::to_string)).join(",");
+        table.row(cells.into_iter().chain(has_exceptions.then_some(except)));
+
+        let faults = [failures(state)].into_iter().chain(state.problems.iter().cloned());
+        notes.extend(
+            faults.filter(|text| !text.is_empty()).map(|text| format!("the route to {route}: {text}")),
+        );
+    }
+    terminal.print_table(&table)?;
+    terminal.print_notes(notes);
+    Ok(())
+}
