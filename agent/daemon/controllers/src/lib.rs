@@ -6,6 +6,7 @@
 
 pub mod attachment;
 pub mod directory;
+pub mod exits;
 pub mod flow_log;
 pub mod identity;
 pub mod membership;

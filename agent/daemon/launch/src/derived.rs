@@ -11,6 +11,7 @@ use weave_controllers::membership::trust::TrustPlan;
 use weave_dataplane::driver::{DriverSettings, TunnelError};
 use weave_event_loop::status_publisher::StaticStatus;
 use weave_ipam::{Mode, RestoreError};
+use weave_node::net::NodeNetwork;
 use weave_node::spec::{HostOptions, SourcePorts};
 use weave_os::random::random_bytes;
 use weave_os::time::unix_time;
@@ -134,9 +135,10 @@ pub(super) fn dns_domain(settings: &Settings) -> Option<String> {
     if settings.serves_dns() { Some(settings.network.dns_domain.to_string()) } else { None }
 }
 
-pub(super) fn driver_settings(settings: &Settings, name: PeerName) -> DriverSettings {
+pub(super) fn driver_settings(settings: &Settings, name: PeerName, node: &NodeNetwork) -> DriverSettings {
     DriverSettings {
         name,
+        forwarding: node.watch_forwarding(),
         host: settings.mesh.host,
         old_range: settings.migration.migrate_from.map(|old| old.range),
         accepts_udp: settings.tunnels.allows(Method::Sleeve),
@@ -170,6 +172,7 @@ pub(super) fn host_options(settings: &Settings, tcp_port: Option<u16>) -> HostOp
         multicast_rate: settings.multicast_rate(),
         old_network: settings.migration.migrate_from,
         has_flow_log: settings.node.flow_log,
+        has_routes: false,
     }
 }
 

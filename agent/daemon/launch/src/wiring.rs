@@ -27,6 +27,7 @@ use weave_api::http::{HttpServer, MapSource};
 use weave_cni_server::Paths;
 use weave_controllers::attachment::lost_pods;
 use weave_controllers::attachment::standing::Membership;
+use weave_controllers::exits::ExitsHandle;
 use weave_controllers::flow_log::{FlowLogHandle, LogAccess};
 use weave_controllers::identity::Identities;
 use weave_controllers::membership::invitation::Inviter;
@@ -115,7 +116,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     let name = identity.name();
     tracing::info!(%name, nickname = %settings.nickname(), uid = %identity.uid(), "starting this peer");
 
-    let tunnels = Tunnels::open(&settings.tunnels, derived::driver_settings(settings, name));
+    let tunnels = Tunnels::open(&settings.tunnels, derived::driver_settings(settings, name, &prepared.node));
     let tcp_error = prepared.tcp_listener.as_ref().err();
     derived::log_start_warnings(&trust, tcp_error);
     let tunnel_error = tunnels.opened.as_ref().err().cloned();
@@ -155,7 +156,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     let EngineAccess { policies, changes: policy_changes } =
         wiring.spawn_policy_engine(settings, channels.pods)?;
     let flow_log = wiring.spawn_flow_log(settings, channels.core.event_loop.watch_allocations(), &policies);
-    let traffic = TrafficHandles { policies, flow_log };
+    let traffic = TrafficHandles { policies, flow_log, exits: wiring.spawn_exits(settings, name) };
     let node_parts =
         NodeParts { name, has_tun, steering, presence: store.presence(), status: channels.node_status };
     wiring.spawn_event_loop(store, peers, channels.core, &traffic.flow_log);
@@ -258,10 +259,11 @@ struct SharedHandles {
     notes: Notes,
 }
 
-/// The handles of the tasks that filter and record the connections of pods.
+/// The handles of the tasks that filter, route and record the connections of pods.
 struct TrafficHandles {
     policies: PolicyHandle,
     flow_log: FlowLogHandle,
+    exits: ExitsHandle,
 }
 
 /// The senders and receivers that only one task has, grouped by the function that starts that task.

@@ -66,7 +66,7 @@ mod host_ports;
 mod ipam;
 mod locks;
 mod neighbours;
-mod other_networks;
+pub mod other_networks;
 pub mod pending_dels;
 mod plan;
 mod pod;

@@ -15,24 +15,37 @@ use weave_kernel::{KernelError, Netlink};
 use super::device::{FoundDevice, devices_with_alias};
 use super::{AddressAllocator, Cni, PortManager};
 
+/// An interface that leads out of a container, but not to the bridge.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OtherInterface {
+    /// Its name in the container.
+    pub name: String,
+    /// `None` if it is no Ethernet device.
+    pub mac: Option<[u8; 6]>,
+}
+
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
-    /// Returns the names of the interfaces that lead out of a container but not to the bridge. The name of a
-    /// host end stands for its container, both in `host_interfaces` and as a key of the result.
+    /// Runs [`find_other_interfaces`] without blocking.
     ///
     /// # Errors
     /// Returns an error if the kernel does not list the devices.
     pub async fn other_interfaces(
         &self,
         host_interfaces: BTreeSet<String>,
-    ) -> Result<BTreeMap<String, Vec<String>>, KernelError> {
+    ) -> Result<BTreeMap<String, Vec<OtherInterface>>, KernelError> {
         self.with_netlink(move |host| find_other_interfaces(host, &host_interfaces)).await
     }
 }
 
-fn find_other_interfaces(
+/// Returns the other interfaces of containers. The name of a host end stands for its container, both in
+/// `host_interfaces` and as a key of the result.
+///
+/// # Errors
+/// Returns an error if the kernel does not list the devices.
+pub fn find_other_interfaces(
     host: &Netlink,
     host_interfaces: &BTreeSet<String>,
-) -> Result<BTreeMap<String, Vec<String>>, KernelError> {
+) -> Result<BTreeMap<String, Vec<OtherInterface>>, KernelError> {
     let host_ends = devices_with_alias(host)?;
     let mut found = BTreeMap::new();
     for end in host_ends.iter().filter(|end| host_interfaces.contains(&end.name)) {
@@ -41,7 +54,7 @@ fn find_other_interfaces(
         let mut others = Vec::new();
         for device in devices_in(host, netns)? {
             if leads_out(&device) && !own.contains(&device.index) {
-                others.push(device.name);
+                others.push(OtherInterface { name: device.name, mac: device.mac });
             }
         }
         found.insert(end.name.clone(), others);

@@ -145,7 +145,7 @@ fn apply(netfilter: &Netlink, pods: &[HostPorts], precedence: Precedence) -> Res
     // A steady UDP sender keeps its connection alive, which would lead to the node or to an earlier pod for ever.
     if targets.has_udp() {
         let own = node_addresses()?;
-        let deleted = conntrack::delete_connections(netfilter, |original, replies| {
+        let deleted = conntrack::delete_connections(netfilter, |original, replies, _| {
             original.protocol == IPPROTO_UDP
                 && (original.destination.is_loopback() || own.contains(&original.destination))
                 && targets

@@ -12,7 +12,9 @@ pub use weave_nftables::SourcePorts;
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::migration::OldNetwork;
 use weave_proto::names::USUAL;
+use weave_proto::routes::Route;
 use weave_proto::{Cidr, Ipv6Range, Names, PeerName};
+use weave_routes::forwarding::{Forwarding, Selection};
 
 /// Everything that determines the node's kernel state. Objects of the agent that do not follow from it are removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -117,6 +119,27 @@ pub struct HostOptions {
     pub old_network: Option<OldNetwork>,
     /// Whether the firewall counts connections for the flow log.
     pub has_flow_log: bool,
+    /// Whether the mesh has routes through other nodes. The reconciler sets this from its [`RoutesSpec`].
+    pub has_routes: bool,
+}
+
+/// The routes through other nodes, as this node must apply them. The default has no route.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RoutesSpec {
+    /// Where the packets of this node's pods go.
+    pub forwarding: Forwarding,
+    /// The interfaces that containers have in other networks, each with the routes that it must not bypass.
+    pub second_interfaces: BTreeMap<Mac, Option<Selection>>,
+    /// Whether a container is starting, and may have such an interface that is not known yet.
+    pub has_starting_container: bool,
+    /// The addresses that a default route leaves alone.
+    pub nodes: BTreeSet<IpAddr>,
+    /// The host's DNS servers. A default route leaves the queries to them alone.
+    pub resolvers: BTreeSet<IpAddr>,
+    /// The routes whose packets this node forwards as an exit node.
+    pub served: Vec<Route>,
+    /// The networks to which it does not forward those of a default route.
+    pub own_networks: BTreeSet<Cidr>,
 }
 
 /// What to do when another firewall drops forwarded packets.
@@ -151,6 +174,7 @@ impl Default for HostOptions {
             multicast_rate: None,
             old_network: None,
             has_flow_log: false,
+            has_routes: false,
         }
     }
 }

@@ -15,8 +15,16 @@ pub const NO_UDP_OFFLOAD: &str = "no-udp-offload";
 /// Lists the pods that need a standard CNI plugin, and whether the network configuration had it when they started.
 pub const POD_PLUGINS: &str = "pod-plugins";
 
+/// Has the exit node that each route uses.
+pub const EXIT_CHOICES: &str = "exit-choices";
+
 /// Names the container whose agent serves the node. An agent locks this file while it takes the node over.
 pub const HANDOVER: &str = "handover";
+
+/// Replaces one of these files, so that a crash of the agent leaves the old or the new one.
+pub fn replace(run_dir: &Path, name: &str, content: &[u8]) -> io::Result<()> {
+    weave_files::replace_without_sync(&run_dir.join(name), content, 0o600)
+}
 
 /// Opens [`HANDOVER`], and creates it if needed.
 pub fn open_handover(run_dir: &Path) -> io::Result<File> {

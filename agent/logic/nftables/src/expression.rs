@@ -82,6 +82,12 @@ pub enum Expression {
     },
     /// Replaces the first bytes of the frame: its destination.
     SetFrameDestination([u8; 6]),
+    /// Replaces two bytes at this offset from the transport header. No checksum is updated.
+    SetTransportBytes(u32, [u8; 2]),
+    /// Replaces the packet's mark with the loaded value.
+    SetMark,
+    /// Replaces the mark of the packet's connection with the loaded value.
+    SetConnectionMark,
     /// Replaces the labels of the packet's connection.
     SetLabels([u8; 16]),
     /// Lowers the TCP option MSS to what the routes to both ends carry. The kernel never raises it.
@@ -108,8 +114,8 @@ pub enum Expression {
     DestinationNatToEndpoint(IpFamily, String),
     /// Translates the source address of the connection, and chooses a random source port.
     SourceNat(IpAddr),
-    /// Translates the source to the IPv4 address in the first register, and keeps the port if it can.
-    SourceNatToRegister,
+    /// Translates the source to the address in the first register, and keeps the port if it can.
+    SourceNatToRegister(IpFamily),
     /// Translates the source address to that of the output device.
     Masquerade(SourcePorts),
     /// Masquerades with a source port in this range.
@@ -251,6 +257,21 @@ impl Rule {
         self
     }
 
+    /// Replaces two bytes at `offset` from the transport header. No checksum is updated.
+    pub fn set_transport_bytes(self, offset: u32, bytes: [u8; 2]) -> Self {
+        self.with(Expression::SetTransportBytes(offset, bytes))
+    }
+
+    /// Replaces the bits of `mask` in the packet's mark with those of `value`.
+    pub fn set_mark(self, mask: u32, value: u32) -> Self {
+        self.load([Field::MARK.with_bits(mask, value)]).with(Expression::SetMark)
+    }
+
+    /// Sets bits in the mark of the packet's connection.
+    pub fn set_connection_bits(self, bits: u32) -> Self {
+        self.load([Field::CONNECTION_MARK.with_bits(bits, bits)]).with(Expression::SetConnectionMark)
+    }
+
     pub fn set_labels(self, labels: [u8; 16]) -> Self {
         self.with(Expression::SetLabels(labels))
     }
@@ -315,8 +336,8 @@ impl Rule {
     }
 
     /// Translates the source address to itself, so that no later rule translates it.
-    pub fn keep_ipv4_source(self) -> Self {
-        self.load([Field::IPV4_SOURCE]).with(Expression::SourceNatToRegister)
+    pub fn keep_source(self, family: IpFamily) -> Self {
+        self.load([family.source()]).with(Expression::SourceNatToRegister(family))
     }
 
     pub fn masquerade(self, ports: SourcePorts) -> Self {

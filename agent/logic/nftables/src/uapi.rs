@@ -262,6 +262,7 @@ pub const NFT_CMP_GTE: u32 = libc::NFT_CMP_GTE as u32;
 pub const NFT_CT_STATE: u32 = libc::NFT_CT_STATE as u32;
 pub const NFT_CT_DIRECTION: u32 = libc::NFT_CT_DIRECTION as u32;
 pub const NFT_CT_STATUS: u32 = libc::NFT_CT_STATUS as u32;
+pub const NFT_CT_MARK: u32 = libc::NFT_CT_MARK as u32;
 pub const NFT_CT_LABELS: u32 = libc::NFT_CT_LABELS as u32;
 
 pub const NFT_DATA_VERDICT: u32 = libc::NFT_DATA_VERDICT;

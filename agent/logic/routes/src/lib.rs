@@ -2,9 +2,12 @@
 //!
 //! A [`RouteList`] is valid by construction, so at most one of its routes applies to a connection.
 
+pub mod failover;
+pub mod forwarding;
 mod list;
 mod rules;
 pub mod stored;
+pub mod uplink;
 #[cfg(test)]
 mod tests;
 

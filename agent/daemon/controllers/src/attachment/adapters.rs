@@ -24,6 +24,7 @@ use weave_status::StatusReceiver;
 use weave_status::applied::AppliedHandle;
 
 use crate::attachment::standing::Membership;
+use crate::exits::ExitsHandle;
 use crate::flow_log::FlowLogHandle;
 use crate::identity::{ContainerUpdates, UpdateError};
 
@@ -50,6 +51,7 @@ pub struct NodeAdapter {
     pub host_ports: HostPortTable,
     pub policies: PolicyHandle,
     pub flow_log: FlowLogHandle,
+    pub exits: ExitsHandle,
     /// `None` in Kubernetes.
     pub identity_updates: Option<ContainerUpdates>,
     pub applied: AppliedHandle,
@@ -240,9 +242,10 @@ impl PortManager for NodeAdapter {
         // The anti-spoofing filter drops the pod's packets until the port is attached. The policies come
         // before that, so they apply from the first packet on.
         match self.policy_scope {
-            PolicyScope::Pods => self.attach_pod(port, pod_uid).await,
-            PolicyScope::Containers(_) => self.attach_container(port).await,
+            PolicyScope::Pods => self.attach_pod(port, pod_uid).await?,
+            PolicyScope::Containers(_) => self.attach_container(port).await?,
         }
+        Ok(self.exits.update().await?)
     }
 
     async fn detach(&self, port: PodPort) -> Result<(), PortError> {

@@ -19,6 +19,7 @@ mod local_answers;
 pub mod podman;
 mod published_ports;
 mod registry;
+pub(crate) mod resolvers;
 mod rules;
 mod saved;
 #[cfg(test)]

@@ -61,6 +61,10 @@ impl Identities {
         }
     }
 
+    pub(crate) const fn is_in_kubernetes(&self) -> bool {
+        self.is_in_kubernetes
+    }
+
     /// Returns a watch of all containers of the mesh.
     pub fn table(&self) -> watch::Receiver<IdentityTable> {
         self.table.subscribe()

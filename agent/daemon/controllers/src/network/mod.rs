@@ -4,5 +4,6 @@ pub mod diverted_port;
 pub mod hidden;
 pub mod ipv6;
 pub(crate) mod ipv6_history;
+pub mod lost_replies;
 pub mod node_sync;
 pub mod shared_limits;

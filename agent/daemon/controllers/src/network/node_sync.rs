@@ -34,6 +34,7 @@ use self::counters::Counters;
 use self::peers::{ENCRYPTION_OVERHEAD, derived_mtu, peer_specs, underlay_addresses};
 pub(crate) use self::status::pod_label;
 use super::ipv6::Ipv6Gate;
+use crate::exits::ExitsHandle;
 use crate::flow_log::FlowLogHandle;
 use crate::identity::Identities;
 
@@ -67,6 +68,7 @@ pub struct NodeHandles {
     pub flow_cache: FlowCache,
     pub flow_log: FlowLogHandle,
     pub policies: PolicyHandle,
+    pub exits: ExitsHandle,
     pub presence: Presence,
     /// Whether the operator has hidden the node (`weave hide`).
     pub hidden: watch::Receiver<bool>,
@@ -124,6 +126,7 @@ impl NodeSync {
                 }
                 changed = health.changed() => if changed.is_err() { return },
                 () = self.handles.flow_cache.changed() => {}
+                Ok(()) = self.handles.exits.status.changed() => {}
                 // The node's address can arrive later, without a change of health.
                 changed = bridge.changed() => if changed.is_err() { return },
                 () = wait_for_shutdown(&mut shutdown) => return self.leave_packets_to_kernel().await,

@@ -19,7 +19,6 @@ mod node_names;
 mod older_agents;
 mod other_networks;
 mod references;
-mod resolvers;
 mod stamp;
 mod summary;
 #[cfg(test)]
@@ -52,7 +51,8 @@ pub use self::folder::Folder;
 pub use self::mesh::MeshPolicies;
 pub(crate) use self::mesh::{Interim, Joined};
 use self::references::ReferenceMonitor;
-use crate::identity::{Identities, LocalContainers, UpdateRequests};
+use crate::exits::ExitsHandle;
+use crate::identity::{Identities, LocalContainers, UpdateRequests, resolvers};
 
 /// How long the first packets of a container wait for its labels to reach the policies of other nodes. The
 /// router sends this node's listing at most every 100 ms.
@@ -65,6 +65,7 @@ pub struct PolicyDir<A, P> {
     pub identities: Identities,
     pub event_loop: EventLoopHandle,
     pub engine: PolicyHandle,
+    pub exits: ExitsHandle,
     pub requests: UpdateRequests,
     /// Gets the hash of the policies, which peers compare with their own.
     pub policy_hash: watch::Sender<Option<u64>>,
@@ -186,6 +187,7 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
 
         let mut local = self.identities.local();
         let hold = PacketHold::default();
+        let mut held = BTreeSet::new();
         let mut checked_hash = None;
         loop {
             let in_force = policies.current();
@@ -203,13 +205,20 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
             objects.name_nodes(host_names);
             objects.cluster.resolvers.extend(host_resolvers.borrow_and_update().iter());
             add_containers(&mut objects, &local.borrow_and_update(), &identities);
-            // Without policies, no packet needs to wait for labels.
-            if objects.cluster.policies.is_empty() {
+            // Without policies and routes, no packet needs to wait for labels.
+            if objects.cluster.policies.is_empty() && !self.exits.has_routes() {
                 objects.pending.clear();
             }
 
             // The engine itself reports an error in the status.
             let result = self.engine.set_containers(objects.cluster, objects.names).await;
+            // A packet that is released before its container's routes apply is dropped.
+            if objects.pending != held
+                && let Err(error) = self.exits.update().await
+            {
+                tracing::debug!(%error, "releasing the first packets of containers without their routes");
+            }
+            held.clone_from(&objects.pending);
             self.hold_packets(&hold, &objects.pending, delay);
             // Before the first snapshot, the nodes have no addresses, so references to them cannot be checked.
             if snapshot.is_some() {

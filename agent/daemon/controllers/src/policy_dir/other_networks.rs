@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
+use weave_cni_server::other_networks::OtherInterface;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_node::policy::PolicyHandle;
 use weave_policy::{
@@ -72,9 +73,9 @@ struct Bypass {
 
 impl Bypass {
     /// Names the container with its `other_interfaces`, and its published ports.
-    fn describe(&self, other_interfaces: &[String]) -> String {
+    fn describe(&self, other_interfaces: &[OtherInterface]) -> String {
         let container = &self.container;
-        let interfaces = other_interfaces.join(", ");
+        let interfaces = Vec::from_iter(other_interfaces.iter().map(|other| other.name.as_str())).join(", ");
         let ports =
             self.ports.iter().map(|port| format!("{} {}:{}", port.protocol, port.on_node, port.in_container));
         match first_of(&Vec::from_iter(ports)) {

@@ -3,7 +3,9 @@
 
 use anyhow::{Context as _, Result};
 use tokio::sync::watch;
+use weave_controllers::exits::{ExitController, ExitsHandle};
 use weave_controllers::network::ipv6::Ipv6Gate;
+use weave_controllers::network::lost_replies;
 use weave_controllers::network::node_sync::{NodeConfig, NodeHandles, NodeSync};
 use weave_controllers::network::shared_limits::LimitWatch;
 use weave_flow_cache::{CacheSettings, FlowCache};
@@ -46,6 +48,21 @@ impl Wiring {
         }
     }
 
+    /// Starts the task that applies the routes through other nodes.
+    pub(super) fn spawn_exits(&mut self, settings: &Settings, me: PeerName) -> ExitsHandle {
+        let (handle, channels) = ExitsHandle::new(self.routes.subscribe());
+        let controller = ExitController {
+            me,
+            node: self.node.clone(),
+            identities: self.identities.clone(),
+            snapshots: self.snapshots.clone(),
+            run_dir: settings.paths.run_dir.clone(),
+            resolv_conf: settings.dns.resolv_conf.clone(),
+        };
+        self.spawn("the routes through other nodes", controller.run(channels));
+        handle
+    }
+
     /// Starts the tasks that warn if the kernel's tables fill up, or if the agent lacks CPU time.
     fn watch_resources(&mut self, settings: &Settings) {
         let sysctl_root = settings.paths.proc_sys.clone();
@@ -68,6 +85,11 @@ impl Wiring {
     ) -> Result<()> {
         let flow_cache = self.start_flow_cache(settings, parts.steering)?;
         self.watch_resources(settings);
+        let no_masquerade = settings.node.no_masquerade.clone().unwrap_or_default().0;
+        if !no_masquerade.is_empty() {
+            let task = lost_replies::watch(no_masquerade, self.status.clone(), self.notes.clone());
+            self.spawn_endless("the watch for lost replies", EarlyEnd::Unexpected, task);
+        }
 
         // The device shows that multicast was on in the last run.
         let ends_multicast =
@@ -88,6 +110,7 @@ impl Wiring {
             flow_cache,
             flow_log: traffic.flow_log.clone(),
             policies: traffic.policies.clone(),
+            exits: traffic.exits.clone(),
             presence: parts.presence,
             hidden: self.hidden.subscribe(),
             identities: self.identities.clone(),

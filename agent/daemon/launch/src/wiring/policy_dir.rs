@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use weave_cni_server::Cni;
 use weave_controllers::attachment::adapters::{AllocatorAdapter, NodeAdapter};
+use weave_controllers::exits::ExitsHandle;
 use weave_controllers::identity::UpdateRequests;
 use weave_controllers::policy_dir::{Folder, MeshPolicies, PolicyDir};
 use weave_node::policy::PolicyHandle;
@@ -28,6 +29,7 @@ pub(super) struct PolicyDirParts {
     pub(super) folder: Option<Folder>,
     pub(super) cni: Arc<Cni<AllocatorAdapter, NodeAdapter>>,
     pub(super) engine: PolicyHandle,
+    pub(super) exits: ExitsHandle,
     pub(super) requests: UpdateRequests,
     /// Where the task publishes the hash of its policies.
     pub(super) policy_hash: watch::Sender<Option<u64>>,
@@ -51,7 +53,7 @@ impl Wiring {
         parts: PolicyDirParts,
         mesh_policies: &MeshPolicies,
     ) {
-        let PolicyDirParts { folder, cni, engine, requests, policy_hash } = parts;
+        let PolicyDirParts { folder, cni, engine, exits, requests, policy_hash } = parts;
         let task = PolicyDir {
             me: self.status.borrow().name,
             identities: self.identities.clone(),
@@ -59,6 +61,7 @@ impl Wiring {
             cni,
             event_loop: self.event_loop.clone(),
             engine,
+            exits,
             requests,
             snapshots: self.snapshots.clone(),
             label_changes: self.label_changes.clone(),

@@ -123,6 +123,7 @@ impl Wiring {
                 folder: policy_sources.folder,
                 cni: Arc::clone(&cni),
                 engine: traffic.policies.clone(),
+                exits: traffic.exits.clone(),
                 requests,
                 policy_hash: hash_sender,
             };
@@ -156,6 +157,7 @@ impl Wiring {
             policy_scope: PolicyScope::Pods,
             applied: self.applied.clone(),
             flow_log: traffic.flow_log.clone(),
+            exits: traffic.exits.clone(),
             names: settings.names,
             node: self.node.clone(),
             policies: traffic.policies.clone(),

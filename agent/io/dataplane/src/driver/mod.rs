@@ -92,6 +92,8 @@ pub struct DriverSettings {
     pub accepts_udp: bool,
     /// Source addresses that all peers may use: those of the network from which the cluster migrates.
     pub old_range: Option<weave_proto::Cidr>,
+    /// The routes through other nodes.
+    pub forwarding: tokio::sync::watch::Receiver<weave_routes::forwarding::Forwarding>,
     /// Whether to add a queue for flows with few and small packets. See [`Tunnel::steering`].
     pub has_express_queue: bool,
     /// The UDP port for VXLAN.

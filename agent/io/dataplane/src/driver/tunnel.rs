@@ -89,6 +89,7 @@ impl Tunnel {
         let listen = SocketAddr::new(settings.host.unwrap_or_else(any_address), SLEEVE_PORT);
         let engine =
             Engine::start(settings.name, tun, listen, sink).map_err(TunnelError::from_engine_start)?;
+        engine.follow_routes(settings.forwarding.clone());
         if let Some(range) = settings.old_range {
             engine.accept_sources(range);
         }

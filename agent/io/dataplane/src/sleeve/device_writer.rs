@@ -56,7 +56,9 @@ impl<'a> SourceFilter<'a> {
     #[inline]
     fn allows(&self, source: IpAddr) -> bool {
         let is_of_peer = self.slot.is_some_and(|slot| self.table.ranges.lookup(source) == Some(slot));
-        is_of_peer || self.old_range.is_some_and(|range| range.contains(source))
+        is_of_peer
+            || self.old_range.is_some_and(|range| range.contains(source))
+            || self.slot.is_some_and(|slot| self.table.accepts_reply(slot, source))
     }
 }
 

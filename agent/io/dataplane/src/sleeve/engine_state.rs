@@ -12,7 +12,9 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Instant;
 
+use tokio::sync::watch;
 use weave_proto::{Cidr, PeerName};
+use weave_routes::forwarding::Forwarding;
 use weave_sessions::address::RemoteAddress;
 use weave_sessions::ports::{Port, PortChoice};
 use weave_sessions::sessions::{SessionCounts, SessionSettings};
@@ -53,6 +55,7 @@ pub(super) struct EngineState {
     name: PeerName,
     /// The number of the links' port, if records share it.
     pub(super) link_port: Option<u16>,
+    pub(super) forwarding: Option<watch::Receiver<Forwarding>>,
     peers: BTreeMap<PeerName, PeerConfig>,
     sessions: BTreeMap<u32, SessionState>,
     pub(super) counters: PeerCounters,
@@ -73,6 +76,7 @@ impl EngineState {
         Self {
             name,
             link_port: None,
+            forwarding: None,
             peers: BTreeMap::new(),
             sessions: BTreeMap::new(),
             counters: PeerCounters::default(),
@@ -211,7 +215,8 @@ impl EngineState {
     }
 
     fn build_table(&mut self) -> Table {
-        let mut table = Table::default();
+        let names = self.peers.keys().copied().collect();
+        let mut table = Table { names, forwarding: self.forwarding.clone(), ..Table::default() };
         let mut prefixes = Vec::new();
         let mut slots = BTreeMap::new();
         for (slot, (&name, peer)) in (0_u32..).zip(&self.peers) {

@@ -208,6 +208,12 @@ impl Engine {
         self.shared.old_range.get_or_init(|| range);
     }
 
+    /// Sends packets for other networks to the exit nodes of their routes, and accepts the replies. Must precede
+    /// [`Self::set_peers`].
+    pub fn follow_routes(&self, forwarding: tokio::sync::watch::Receiver<weave_routes::forwarding::Forwarding>) {
+        self.shared.state().forwarding = Some(forwarding);
+    }
+
     /// Replaces the peers, with their pods' addresses and the sessions to send with. Sends the packets that
     /// have waited for these.
     pub fn set_peers(&self, peers: Vec<PeerConfig>) {

@@ -8,13 +8,16 @@ use std::net::IpAddr;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
 use std::sync::{Arc, Mutex};
 
+use tokio::sync::watch;
 use weave_proto::PeerName;
+use weave_routes::forwarding::{Forwarding, NextHop};
 use weave_sessions::address::RemoteAddress;
 use weave_sessions::ports::PerPort;
 use weave_sleeve::keys::QueueKey;
 use weave_sleeve::prefix_table::PrefixTable;
 use weave_sleeve::relay::RELAY_LEN;
 use weave_sleeve::replay::ReplayWindow;
+use weave_sleeve::segment::TunPacket;
 use weave_sleeve::session::{OpenEpoch, SealEpoch};
 
 use super::counters::Counters;
@@ -27,6 +30,10 @@ pub(super) struct Table {
     pub(super) ranges: PrefixTable<u32>,
     /// Sorted by the peers' names.
     pub(super) peers: Vec<PeerSlot>,
+    /// The name of each entry of `peers`.
+    pub(super) names: Vec<PeerName>,
+    /// The routes through other nodes. They change with each new pod, which must not wait for a new table.
+    pub(super) forwarding: Option<watch::Receiver<Forwarding>>,
     /// Sorted by index.
     pub(super) sessions: Vec<ReceiveSession>,
     /// Where to forward relay frames to, sorted by the name of their receiver.
@@ -117,10 +124,26 @@ impl ReceiveKeys {
 }
 
 impl Table {
-    /// Returns the peer that owns an address.
+    /// Returns the peer that owns a packet's destination, or else the exit node of its route.
     #[inline]
-    pub(super) fn owner(&self, address: IpAddr) -> Option<&PeerSlot> {
-        self.peers.get(self.ranges.lookup(address)? as usize)
+    pub(super) fn receiver(&self, packet: &TunPacket<'_>) -> Option<&PeerSlot> {
+        let destination = packet.inner.destination(packet.bytes);
+        match self.ranges.lookup(destination) {
+            Some(slot) => self.peers.get(slot as usize),
+            None => self.exit(packet.inner.source(packet.bytes), destination),
+        }
+    }
+
+    fn exit(&self, source: IpAddr, destination: IpAddr) -> Option<&PeerSlot> {
+        let forwarding = self.forwarding.as_ref()?.borrow();
+        let (_, NextHop::Exit(exit)) = forwarding.lookup(source, destination)? else { return None };
+        self.peers.get(self.names.binary_search(&exit).ok()?)
+    }
+
+    /// Returns whether the peer in `slot` is an exit node that may send a reply from `source`.
+    pub(super) fn accepts_reply(&self, slot: u32, source: IpAddr) -> bool {
+        let peer = self.names.get(slot as usize).zip(self.forwarding.as_ref());
+        peer.is_some_and(|(&peer, forwarding)| forwarding.borrow().accepts_reply(peer, source))
     }
 
     pub(super) fn session(&self, index: u32) -> Option<&ReceiveSession> {

@@ -22,8 +22,9 @@ use weave_nftables::{IpFamily, Message};
 use super::entry::{SUBSYSTEM, Tuple, change, for_each_entry, list_all, read_number, request_for, tuples};
 use crate::Netlink;
 use crate::uapi::{
-    CTA_FILTER, CTA_FILTER_ORIG_FLAGS, CTA_FILTER_REPLY_FLAGS, CTA_IP_V4_SRC, CTA_STATUS, CTA_TUPLE_IP,
-    CTA_TUPLE_ORIG, CTA_TUPLE_REPLY, IPCTNL_MSG_CT_DELETE, IPCTNL_MSG_CT_GET, IPS_SEEN_REPLY, IPS_SRC_NAT,
+    CTA_FILTER, CTA_FILTER_ORIG_FLAGS, CTA_FILTER_REPLY_FLAGS, CTA_IP_V4_SRC, CTA_MARK, CTA_STATUS,
+    CTA_TUPLE_IP, CTA_TUPLE_ORIG, CTA_TUPLE_REPLY, IPCTNL_MSG_CT_DELETE, IPCTNL_MSG_CT_GET, IPS_SEEN_REPLY,
+    IPS_SRC_NAT,
 };
 
 /// The flag in a filter to compare the source address. Only net/netfilter/nf_internals.h defines it.
@@ -74,13 +75,17 @@ pub fn delete_udp_entries(netfilter: &Netlink, ports: &BTreeSet<u16>) -> io::Res
     })
 }
 
-/// Deletes the entries for which `is_obsolete` returns true. It gets the original direction, and that of the replies.
-pub fn delete_connections(netfilter: &Netlink, is_obsolete: impl Fn(Tuple, Tuple) -> bool) -> io::Result<()> {
+/// Deletes the entries for which `is_obsolete` returns true. It gets the original direction, that of the replies,
+/// and the connection's mark.
+pub fn delete_connections(
+    netfilter: &Netlink,
+    is_obsolete: impl Fn(Tuple, Tuple, u32) -> bool,
+) -> io::Result<()> {
     let mut deletions = Vec::new();
     for family in [IpFamily::V4, IpFamily::V6] {
         for_each_entry(netfilter, &list_all(family), |entry| {
             if let Some((original, replies)) = tuples(entry)
-                && is_obsolete(original, replies)
+                && is_obsolete(original, replies, read_number(entry, CTA_MARK).unwrap_or(0))
             {
                 deletions.push(deletion(entry, original));
             }

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REQUEST, NetlinkMessage,
-    NetlinkPayload,
+    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REPLACE, NLM_F_REQUEST,
+    NetlinkMessage, NetlinkPayload,
 };
 use netlink_packet_route::link::{LinkAttribute, LinkExtentMask, LinkMessage};
 use netlink_packet_route::route::{
@@ -39,6 +39,11 @@ impl ChangeRequest {
     /// Creates an object, or adds a value to the one with the same key.
     pub fn append(step: impl Into<String>, message: RouteNetlinkMessage) -> Self {
         Self { step: step.into(), message: encode(message, NLM_F_ACK | NLM_F_CREATE | NLM_F_APPEND) }
+    }
+
+    /// Creates an object, or replaces the one with the same key.
+    pub fn replace(step: impl Into<String>, message: RouteNetlinkMessage) -> Self {
+        Self { step: step.into(), message: encode(message, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE) }
     }
 
     /// Changes or removes an object that exists.

@@ -23,6 +23,8 @@ pub const POLICY_TABLE: &str = weave_policy::nftables::TABLE;
 pub const HOLD_TABLE: &str = "weave_hold";
 /// The name of the inet table with the host ports of pods ([`crate::host_ports`]).
 pub const PORTS_TABLE: &str = "weave_ports";
+/// The name of the inet table that marks the packets of routes through other nodes.
+pub const ROUTES_TABLE: &str = "weave_routes";
 /// The table families of both tables.
 pub const TABLE_FAMILIES: [TableFamily; 2] = [TableFamily::Inet, TableFamily::Bridge];
 /// The prefix of the names of the VXLAN and TUN devices.

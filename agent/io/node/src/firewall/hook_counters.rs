@@ -87,6 +87,14 @@ pub(crate) fn packets_to(destination: IpAddr, protocol: u8) -> Rule {
         .equals(family.destination(), octets(destination))
 }
 
+/// Returns the address that stands for other networks in test packets. It is one for documentation (RFC 5737, RFC 3849).
+pub(crate) fn outside_address(family: IpFamily) -> IpAddr {
+    match family {
+        IpFamily::V4 => [192, 0, 2, 253].into(),
+        IpFamily::V6 => [0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 253].into(),
+    }
+}
+
 /// The table, which is removed when this is dropped.
 pub(crate) struct HookCounters<const TESTS: usize> {
     netfilter: Netlink,

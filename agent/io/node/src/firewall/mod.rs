@@ -27,6 +27,7 @@ pub mod advice;
 pub mod arrival_probe;
 pub(crate) mod dynamic_sets;
 pub mod elements;
+pub mod exit_probe;
 pub mod foreign;
 pub(crate) mod hook_counters;
 pub(crate) mod narrow_paths;

@@ -8,9 +8,11 @@
 //! `--multicast`, [`multicast`] adds rules to both tables, and with `--migrate-from`, [`old_network`] adds
 //! some to the first. So does [`flow_log`], unless the log is off, [`dns`] if the agent has a DNS server, and
 //! [`no_gateway`] with the option of that name. Without Kubernetes, that table also has [`translations`].
+//! In a mesh with routes through other nodes, [`exits`] adds a few rules, and has a table of its own.
 
 mod common;
 mod dns;
+pub(crate) mod exits;
 mod flow_log;
 mod guard;
 mod icmp;
@@ -42,6 +44,9 @@ impl SkeletonInputs {
         let mut routed = self.table(TableFamily::Inet, self.routed_chains());
         if self.has_flow_log {
             flow_log::extend(&mut routed, self.names, IpFamily::enabled(has_ipv6));
+        }
+        if self.has_routes {
+            exits::extend(&mut routed);
         }
         if let Some(server) = self.dns_server {
             dns::extend(&mut routed, self.names, server);

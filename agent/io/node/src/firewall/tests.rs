@@ -39,6 +39,7 @@ fn applied(sources: &[Element]) -> (Ruleset, ObservedRuleset) {
         multicast_rate: None,
         old_network: None,
         has_flow_log: false,
+        has_routes: false,
     };
     let sets: BTreeMap<Set, BTreeSet<Element>> = [(Set::Sources, sources.iter().cloned().collect())].into();
     let observed = ObservedRuleset {

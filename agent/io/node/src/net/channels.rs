@@ -14,17 +14,19 @@ use weave_kernel::names::Mac;
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::PeerTraffic;
 use weave_proto::{Cidr, Ipv6Range, PeerName};
+use weave_routes::forwarding::Forwarding;
 
 use super::error::NetError;
 use super::forwarding::FirewallSnapshot;
 use crate::firewall::{Counters, DroppedPods};
-use crate::spec::NodeSpec;
+use crate::spec::{NodeSpec, RoutesSpec};
 
 pub(super) struct ReconcilerChannels {
     pub(super) spec: watch::Receiver<Option<SharedSpec>>,
     pub(super) requests: mpsc::Receiver<Request>,
     pub(super) bridge: watch::Sender<Option<BridgeState>>,
     pub(super) health: watch::Sender<NodeHealth>,
+    pub(super) forwarding: watch::Sender<Forwarding>,
 }
 
 /// A spec in two parts. Specs that differ only in their pods share the large part. So a new pod does not
@@ -47,6 +49,7 @@ pub(super) enum Request {
     VxlanTraffic { reply: oneshot::Sender<Result<BTreeMap<PeerName, PeerTraffic>, NetError>> },
     SendAsPod { pod: IpAddr, packet: Vec<u8>, reply: oneshot::Sender<Result<Instant, NetError>> },
     ProbeFirewalls { reply: oneshot::Sender<Result<Option<FirewallSnapshot>, NetError>> },
+    SetRoutes { spec: Box<RoutesSpec>, reply: ReplySender },
     WaitApplied { reply: ReplySender },
 }
 

@@ -170,7 +170,7 @@ fn routes(spec: &NodeSpec) -> BTreeMap<RouteKey, Route> {
 }
 
 /// Returns the route for a peer's ranges. `source` is this node's address.
-fn route_to_peer(spec: &NodeSpec, peer: &PeerSpec, source: IpAddr) -> Route {
+pub(super) fn route_to_peer(spec: &NodeSpec, peer: &PeerSpec, source: IpAddr) -> Route {
     // A route needs an MTU only if its path is narrower than the devices.
     let mtu = peer.mtu.filter(|&mtu| mtu < spec.mtu).map(|mtu| mtu.max(MIN_MTU));
     match peer.underlay {

@@ -11,7 +11,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 
 use etherparse::{IpNumber, PacketBuilder};
 use rustix::net::SendFlags;
@@ -29,7 +29,7 @@ use super::state::{Route, RouteKey};
 use super::step::Step;
 use crate::firewall::elements::{IPV4, IPV6};
 use crate::firewall::hook_counters::{
-    HookCounters, HookTest, PAYLOAD, PROBE_TABLE, PROTOCOL, Verdict, packets_to,
+    HookCounters, HookTest, PAYLOAD, PROBE_TABLE, PROTOCOL, Verdict, outside_address, packets_to,
 };
 use crate::spec::NodeSpec;
 
@@ -37,9 +37,6 @@ use crate::spec::NodeSpec;
 pub(super) const SENDING_END: &str = "weaveprobe";
 /// The source of the frames from [`SENDING_END`]. No peer and no pod has this first byte.
 pub(super) const MAC: Mac = Mac(TEST_MAC);
-/// Addresses for documentation (RFC 5737, RFC 3849).
-const OUTSIDE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 253);
-const OUTSIDE6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 253);
 /// A packet is forwarded once.
 const TTL: u8 = 2;
 const CLIENT_PORT: u16 = 50_000;
@@ -74,11 +71,7 @@ impl Addresses {
         pods.retain(|&pod| IpFamily::of(pod) == family);
         // The stand-in pod also serves as the destination on this node.
         pods.push(source);
-        let outside = match family {
-            IpFamily::V4 => OUTSIDE.into(),
-            IpFamily::V6 => OUTSIDE6.into(),
-        };
-        Some(Self { source, node, pods, outside })
+        Some(Self { source, node, pods, outside: outside_address(family) })
     }
 
     /// Returns the destinations in the order of sending. The counters wait for the last one.

@@ -67,7 +67,12 @@ fn twin_mtu(mtu: Option<u32>) -> Option<u32> {
 
 /// Returns the IPv6 twin of a route. `None` for the route to a single pod, which the route for the own range
 /// replaces, and if the gateway or its source address has no twin.
-fn twin_route(names: &Names, route: &Route, range: Ipv6Range, is_own_range: bool) -> Option<Route> {
+pub(super) fn twin_route(
+    names: &Names,
+    route: &Route,
+    range: Ipv6Range,
+    is_own_range: bool,
+) -> Option<Route> {
     Some(match route {
         Route::Direct { device, .. } if names.is_port(device) && !is_own_range => return None,
         Route::Direct { device, source, mtu } => {

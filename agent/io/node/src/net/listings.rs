@@ -41,7 +41,7 @@ pub(super) fn list_routes(table: Option<u32>, family: IpFamily) -> RouteNetlinkM
     RouteNetlinkMessage::GetRoute(routes_of(family).table_id(table).build())
 }
 
-fn routes_of(family: IpFamily) -> RouteMessageBuilder {
+pub(super) fn routes_of(family: IpFamily) -> RouteMessageBuilder {
     let mut request = route_query();
     request.get_mut().header.address_family = address_family(family);
     request

@@ -366,7 +366,7 @@ fn route_message(key: RouteKey, route: &Route, indices: &Indices) -> Result<Rout
     Ok(message.build())
 }
 
-fn mtu_metrics(destination: Cidr, mtu: u32) -> RouteAttribute {
+pub(super) fn mtu_metrics(destination: Cidr, mtu: u32) -> RouteAttribute {
     let mut metrics = Vec::new();
     if destination.first().is_ipv6() {
         metrics.push(RouteMetric::Lock(LOCK_MTU));

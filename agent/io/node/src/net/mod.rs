@@ -33,6 +33,7 @@
 //! state stays as it is, and pods keep their connections.
 
 pub mod damaged_packets;
+pub mod exits;
 pub mod ipv6;
 pub mod mtu;
 pub mod observe;

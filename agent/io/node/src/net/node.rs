@@ -13,6 +13,7 @@ use tokio::time::Instant;
 use weave_proto::PeerName;
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::PeerTraffic;
+use weave_routes::forwarding::Forwarding;
 
 use super::channels::{
     AttachRequest, BridgeState, DetachRequest, NodeHealth, ReconcilerChannels, Request, SharedSpec, publish,
@@ -22,7 +23,7 @@ use super::forwarding::FirewallSnapshot;
 use super::reconciler;
 use super::sysctl::{self, Sysctls};
 use crate::firewall::{Counters, DroppedPods};
-use crate::spec::NodeSpec;
+use crate::spec::{NodeSpec, RoutesSpec};
 
 /// Most requests in the queue. Each starting pod has one. Further requests wait until there is room.
 const MAX_QUEUED_REQUESTS: usize = 256;
@@ -48,6 +49,7 @@ pub struct NodeNetwork {
     requests: mpsc::Sender<Request>,
     bridge: watch::Receiver<Option<BridgeState>>,
     health: watch::Receiver<NodeHealth>,
+    forwarding: watch::Receiver<Forwarding>,
 }
 
 impl NodeNetwork {
@@ -58,14 +60,16 @@ impl NodeNetwork {
         let (requests, request_receiver) = mpsc::channel(MAX_QUEUED_REQUESTS);
         let (bridge_sender, bridge) = watch::channel(None);
         let (health_sender, health) = watch::channel(NodeHealth::default());
+        let (forwarding_sender, forwarding) = watch::channel(Forwarding::default());
         let channels = ReconcilerChannels {
             spec: spec_receiver,
             requests: request_receiver,
             bridge: bridge_sender,
             health: health_sender,
+            forwarding: forwarding_sender,
         };
         reconciler::start(Sysctls::new(&settings.sysctl_root), channels)?;
-        Ok(Self { spec, requests, bridge, health })
+        Ok(Self { spec, requests, bridge, health, forwarding })
     }
 
     /// Sets the desired state. If specs follow each other quickly, only the newest may be applied.
@@ -79,6 +83,19 @@ impl NodeNetwork {
             _ => Arc::new(spec),
         };
         publish(&self.spec, Some(SharedSpec { without_pods, pods }));
+    }
+
+    /// Applies the routes through other nodes. Until the first call, those of the agent's last run stay in the kernel.
+    ///
+    /// # Errors
+    /// Returns an error if there is no spec yet, or if the kernel refuses a step. The reconciler keeps trying.
+    pub async fn set_routes(&self, spec: RoutesSpec) -> Result<(), NetError> {
+        self.request(|reply| Request::SetRoutes { spec: Box::new(spec), reply }).await?
+    }
+
+    /// Returns a receiver of the routes that the encrypted tunnels must follow.
+    pub fn watch_forwarding(&self) -> watch::Receiver<Forwarding> {
+        self.forwarding.clone()
     }
 
     /// Returns the address to which the node translates `address`. A container can have additional addresses,

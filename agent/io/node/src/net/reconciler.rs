@@ -16,6 +16,7 @@
 //! | the number of nftables transactions has changed | a listing of other programs' chains |
 //! | the kernel reports a changed rule of another firewall ([`ForeignRuleWatch`]) | a probe of that firewall |
 //! | another program has changed a switch for forwarding, or its filter ([`Transit`]) | a pass |
+//! | new routes through other nodes ([`Exits`]) | only their own changes, and a pass for the first and the last route |
 //! | the guard has seen a new MAC address of a pod ([`super::macs`]) | a pass if the address is free |
 //! | 30 seconds without a pass: the kernel does not report all settings | a pass |
 //!
@@ -41,6 +42,7 @@ use self::known::{Generation, KnownState, TableChanges};
 use self::schedule::Schedule;
 use super::channels::{ReconcilerChannels, Request, publish};
 use super::error::NetError;
+use super::exits::Exits;
 use super::forwarding::ForeignFirewalls;
 use super::kernel::Kernel;
 use super::macs::ChosenMacs;
@@ -126,6 +128,7 @@ struct Reconciler {
     released_addresses: BTreeSet<IpAddr>,
     foreign_firewalls: ForeignFirewalls,
     transit: Transit,
+    exits: Exits,
     health: Health,
 }
 
@@ -150,6 +153,7 @@ impl Reconciler {
         let kernel = Kernel::open(sysctls)?;
         let firewall_watch = FirewallWatch::open(firewall::elements::TABLE, &kernel.netfilter)?;
         Ok(Self {
+            exits: Exits::open(&kernel, channels.forwarding.clone()),
             channels,
             route_watch: RouteWatch::open(&kernel.rtnetlink)?,
             foreign_rule_watch: ForeignRuleWatch::open(&kernel.netfilter)?,
@@ -272,7 +276,7 @@ impl Reconciler {
         }
 
         // After a failed pass, the schedule decides on the next attempt.
-        if self.health.is_applied() && self.is_transit_outdated(changes) {
+        if self.health.is_applied() && self.are_other_tables_outdated(changes) {
             return CheckOutcome::PassNeeded;
         }
 
@@ -290,9 +294,11 @@ impl Reconciler {
         CheckOutcome::NoPassNeeded(changes)
     }
 
-    fn is_transit_outdated(&self, changes: TableChanges) -> bool {
+    fn are_other_tables_outdated(&self, changes: TableChanges) -> bool {
+        let has_changed =
+            || self.transit.has_filter_changed(&self.kernel) || self.exits.has_table_changed(&self.kernel);
         self.transit.has_switch_changed(&self.kernel.sysctls)
-            || (changes != TableChanges::NoneNoticed && self.transit.has_filter_changed(&self.kernel))
+            || (changes != TableChanges::NoneNoticed && has_changed())
     }
 
     fn read_generation(&self) -> Generation {

@@ -18,9 +18,9 @@ use super::rules::{OwnRule, RoutingRules};
 use super::state::{Route, RouteKey};
 use super::step::Step;
 use super::sysctl::{self, Sysctls};
-use super::transit;
+use super::{exits, transit};
 use crate::firewall;
-use crate::firewall::elements::{HOLD_TABLE, POLICY_TABLE, PORTS_TABLE, TABLE, TABLE_FAMILIES};
+use crate::firewall::elements::{HOLD_TABLE, POLICY_TABLE, PORTS_TABLE, ROUTES_TABLE, TABLE, TABLE_FAMILIES};
 use crate::firewall::hook_counters::{CHECK_TABLE, DOCTOR_TABLE, PROBE_TABLE};
 use crate::firewall::transit::TRANSIT_TABLE;
 
@@ -51,12 +51,14 @@ pub fn reset(names: &Names) -> Result<ResetReport, KernelError> {
     let are_devices_gone = remover.report.errors.is_empty();
 
     let mut unreachable = Vec::new();
-    for &family in IpFamily::enabled(Sysctls::new(sysctl::ROOT.as_ref()).has_ipv6()) {
+    let families = IpFamily::enabled(Sysctls::new(sysctl::ROOT.as_ref()).has_ipv6());
+    for &family in families {
         unreachable.extend(remover.remove_routes_except_unreachable(family));
         remover.remove_routing_rules(family);
     }
 
     if are_devices_gone {
+        remover.remove_exit_routing(families);
         remover.remove_tables();
         for key in unreachable {
             remover.remove_route(key, Route::Unreachable);
@@ -128,7 +130,16 @@ impl Remover<'_> {
         }
     }
 
+    fn remove_exit_routing(&mut self, families: &[IpFamily]) {
+        match exits::remove_routing(&self.rtnetlink, families) {
+            Ok(true) => self.report.removed.push("routing rules and tables for exit nodes".to_owned()),
+            Ok(false) => {}
+            Err(error) => self.report.errors.push(error),
+        }
+    }
+
     fn remove_tables(&mut self) {
+        self.remove_table(TableFamily::Inet, ROUTES_TABLE);
         for name in [TABLE, POLICY_TABLE, HOLD_TABLE, PORTS_TABLE, PROBE_TABLE, CHECK_TABLE, DOCTOR_TABLE] {
             for table_family in TABLE_FAMILIES {
                 self.remove_table(table_family, name);

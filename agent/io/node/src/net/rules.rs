@@ -9,6 +9,8 @@
 
 #![expect(clippy::wildcard_enum_match_arm, reason = "the kernel adds messages and attributes")]
 
+use std::ops::Range;
+
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::RouteProtocol;
 use netlink_packet_route::rule::{RuleAttribute, RuleMessage};
@@ -28,6 +30,7 @@ const MAIN_PRIORITY: u32 = 32_766;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct RoutingRules {
     own: Vec<OwnRule>,
+    marked: Vec<MarkRule>,
     /// The priority of the first rule for the local table. It must apply before the agent's, for the node's
     /// own address.
     local: Option<u32>,
@@ -39,6 +42,13 @@ pub(crate) struct RoutingRules {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct OwnRule {
     pub(super) destination: Cidr,
+    pub(super) priority: u32,
+}
+
+/// A rule of the agent for the packets of routes through other nodes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct MarkRule {
+    pub(super) table: u32,
     pub(super) priority: u32,
 }
 
@@ -72,16 +82,31 @@ impl RoutingRules {
         &self.own
     }
 
+    pub(super) fn marked(&self) -> &[MarkRule] {
+        &self.marked
+    }
+
+    /// Returns the priorities at which a rule precedes those of other programs and the main table. Only rules that
+    /// the agent's can precede count.
+    pub(super) fn priorities(&self) -> Range<u32> {
+        // Lower numbers apply first. The agent's rule must not precede the rule for the local table,
+        // nor take priority 0, which is the kernel's own place for that rule.
+        let lowest = self.local.unwrap_or(0).max(1);
+        lowest..self.foreign.iter().copied().filter(|&other| other > lowest).fold(MAIN_PRIORITY, u32::min)
+    }
+
     fn add(&mut self, message: &RuleMessage) {
         let mut destination = None;
         // The kernel leaves the attribute out for priority 0.
         let mut priority = 0;
         let mut is_own = false;
+        let mut table = u32::from(message.header.table);
         for attribute in &message.attributes {
             match attribute {
                 RuleAttribute::Destination(first) => {
                     destination = Cidr::new(*first, message.header.dst_len).ok()
                 }
+                RuleAttribute::Table(found) => table = *found,
                 RuleAttribute::Priority(found) => priority = *found,
                 RuleAttribute::Protocol(protocol) => {
                     is_own = *protocol == RouteProtocol::Other(ROUTE_PROTOCOL)
@@ -92,7 +117,9 @@ impl RoutingRules {
 
         if is_own && let Some(destination) = destination {
             self.own.push(OwnRule { destination, priority });
-        } else if u32::from(message.header.table) == LOCAL_TABLE {
+        } else if is_own {
+            self.marked.push(MarkRule { table, priority });
+        } else if table == LOCAL_TABLE {
             self.local.get_or_insert(priority);
         } else {
             self.foreign.push(priority);
@@ -103,20 +130,18 @@ impl RoutingRules {
     /// that the agent's can precede, and that apply before the main table, count. Without such a rule, the
     /// steps remove the agent's.
     pub(super) fn steps(&self, mesh_range: Cidr) -> Vec<Step> {
-        // Lower numbers apply first. The agent's rule must not precede the rule for the local table,
-        // nor take priority 0, which is the kernel's own place for that rule.
-        let lowest = self.local.unwrap_or(0).max(1);
-        let before_main =
-            self.foreign.iter().copied().filter(|&other| other > lowest && other < MAIN_PRIORITY);
-        let Some(first_foreign) = before_main.min() else { return self.removals().collect() };
+        let priorities = self.priorities();
+        if priorities.end == MAIN_PRIORITY {
+            return self.removals().collect();
+        }
 
         for &rule in &self.own {
-            if rule.destination == mesh_range && (lowest..first_foreign).contains(&rule.priority) {
+            if rule.destination == mesh_range && priorities.contains(&rule.priority) {
                 return self.own.iter().filter(|&&other| other != rule).map(OwnRule::deletion).collect();
             }
         }
 
-        let mut steps = vec![Step::AddRule { destination: mesh_range, priority: first_foreign - 1 }];
+        let mut steps = vec![Step::AddRule { destination: mesh_range, priority: priorities.end - 1 }];
         steps.extend(self.removals());
         steps
     }

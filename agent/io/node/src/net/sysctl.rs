@@ -169,6 +169,10 @@ pub(crate) fn desired<'a>(
         for (name, value) in IPV4_DEVICE {
             settings.insert(SysctlKey::for_device(IpFamily::V4, device, name), value);
         }
+        if options.has_routes && device != options.names.bridge {
+            // The node may have no route to a server behind an exit node, except for marked packets.
+            settings.insert(SysctlKey::for_device(IpFamily::V4, device, "src_valid_mark"), ON);
+        }
         for &(name, value) in ipv6_device {
             settings.insert(SysctlKey::for_device(IpFamily::V6, device, name), value);
         }

@@ -398,6 +398,8 @@ kinds! {
         DifferentDomain: Warning,
         /// Other peers have another IPv6 prefix.
         DifferentIpv6Prefix: Warning,
+        /// A network of `--no-masquerade` seems to reply through another node.
+        LostReplies: Warning,
         /// Several running nodes have the same host name.
         SharedHostName: Warning,
         /// The DNS domain contains a name that the agent dials.

@@ -14,7 +14,6 @@ const FIRST_REGISTER: u32 = Register::FIRST.number();
 /// The MSS has two bytes, and follows the kind and the length of its TCP option (RFC 9293).
 const MSS_OFFSET: u32 = 2;
 const MSS_LEN: u32 = 2;
-const MAC_LEN: u32 = 6;
 /// The revision of the target NFQUEUE that takes a `struct xt_NFQ_info_v3`.
 const NFQUEUE_REVISION: u32 = 3;
 
@@ -37,7 +36,16 @@ impl Expression {
                 data.number(NFTA_LIMIT_BURST, *burst);
                 data.number(NFTA_LIMIT_FLAGS, NFT_LIMIT_F_INV);
             }),
-            Self::SetFrameDestination(mac) => set_frame_destination(list, *mac),
+            Self::SetFrameDestination(mac) => set_payload(list, Layer::Link, 0, mac),
+            Self::SetTransportBytes(offset, bytes) => set_payload(list, Layer::Transport, *offset, bytes),
+            Self::SetMark => append(list, "meta", |data| {
+                data.number(NFTA_META_KEY, NFT_META_MARK);
+                data.number(NFTA_META_SREG, FIRST_REGISTER);
+            }),
+            Self::SetConnectionMark => append(list, "ct", |data| {
+                data.number(NFTA_CT_KEY, NFT_CT_MARK);
+                data.number(NFTA_CT_SREG, FIRST_REGISTER);
+            }),
             Self::SetLabels(labels) => set_labels(list, labels),
             Self::ClampMss => clamp_mss(list),
             Self::Count(counter) => append(list, "objref", |data| {
@@ -67,7 +75,7 @@ impl Expression {
                 load_constant(list, Register::FIRST, &octets(*address));
                 nat(list, NFT_NAT_SNAT, IpFamily::of(*address), SourcePorts::Random);
             }
-            Self::SourceNatToRegister => nat(list, NFT_NAT_SNAT, IpFamily::V4, SourcePorts::Keep),
+            Self::SourceNatToRegister(family) => nat(list, NFT_NAT_SNAT, *family, SourcePorts::Keep),
             Self::Masquerade(ports) => {
                 append(list, "masq", |data| data.number(NFTA_MASQ_FLAGS, nat_flags(*ports)))
             }
@@ -186,12 +194,12 @@ fn clamp_mss(list: &mut Message) {
     });
 }
 
-fn set_frame_destination(list: &mut Message, mac: [u8; 6]) {
-    load_constant(list, Register::FIRST, &mac);
+fn set_payload(list: &mut Message, layer: Layer, offset: u32, bytes: &[u8]) {
+    load_constant(list, Register::FIRST, bytes);
     append(list, "payload", |data| {
-        data.number(NFTA_PAYLOAD_BASE, Layer::Link as u32);
-        data.number(NFTA_PAYLOAD_OFFSET, 0);
-        data.number(NFTA_PAYLOAD_LEN, MAC_LEN);
+        data.number(NFTA_PAYLOAD_BASE, layer as u32);
+        data.number(NFTA_PAYLOAD_OFFSET, offset);
+        data.number(NFTA_PAYLOAD_LEN, bytes.len() as u32);
         data.number(NFTA_PAYLOAD_SREG, FIRST_REGISTER);
     });
 }

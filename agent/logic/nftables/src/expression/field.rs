@@ -84,6 +84,8 @@ impl Field {
     /// Flags for what has happened to the connection (`IPS_…`, host byte order). The rule ends if the packet
     /// is not tracked.
     pub const CONNECTION_STATUS: Self = Self::connection(NFT_CT_STATUS, 4);
+    /// The mark of the packet's connection (host byte order). The rule ends if the packet is not tracked.
+    pub const CONNECTION_MARK: Self = Self::connection(NFT_CT_MARK, 4);
     /// The labels of the packet's connection, one bit each (host byte order).
     pub const CONNECTION_LABELS: Self = Self::connection(NFT_CT_LABELS, 16);
     /// The port 0, for packets without ports.
@@ -113,6 +115,12 @@ impl Field {
     pub fn filled(mut self, bits: &[u8]) -> Self {
         let keep = bits.iter().map(|byte| !byte).collect();
         self.mask = Some(Mask { keep, invert: bits.to_vec() });
+        self
+    }
+
+    /// Replaces the bits of `mask` in a number with those of `value`.
+    pub(super) fn with_bits(mut self, mask: u32, value: u32) -> Self {
+        self.mask = Some(Mask { keep: (!mask).to_ne_bytes().to_vec(), invert: value.to_ne_bytes().to_vec() });
         self
     }
 

@@ -141,7 +141,7 @@ impl NodeSync {
             policies,
             flow_cache: Some(self.handles.flow_cache.status()),
             flow_log: self.handles.flow_log.status(),
-            routes: Vec::new(),
+            routes: self.handles.exits.status.borrow().clone(),
             drops,
             dropped_pods,
             top_senders: counters.top_senders.clone(),

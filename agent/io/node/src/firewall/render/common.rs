@@ -7,6 +7,7 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 
 use weave_kernel::names::{TUN, VXLAN, VXLAN6};
+use weave_kernel::uapi::ARPHRD_ETHER;
 use weave_nftables::uapi::NF_IP_PRI_NAT_DST;
 use weave_nftables::{BaseHook, Chain, Field, Layer, Rule, Table, octets};
 use weave_proto::{Cidr, Names};
@@ -147,6 +148,11 @@ pub(super) fn marked_for_masquerade(rule: Rule) -> Rule {
 
 pub(super) fn not_marked_for_masquerade(rule: Rule) -> Rule {
     rule.equals(Field::MARK.masked(MASQUERADE_MARK), [0; 4])
+}
+
+/// Matches packets that have arrived in an Ethernet frame.
+pub(super) fn from_ethernet(rule: Rule) -> Rule {
+    rule.equals(Field::INPUT_TYPE, ARPHRD_ETHER.to_ne_bytes())
 }
 
 /// Matches UDP packets to an agent's port.

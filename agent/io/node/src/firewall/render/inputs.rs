@@ -50,6 +50,8 @@ pub(crate) struct SkeletonInputs {
     pub old_network: Option<OldNetwork>,
     /// Whether the firewall counts connections for the flow log.
     pub has_flow_log: bool,
+    /// Whether the mesh has routes through other nodes.
+    pub has_routes: bool,
 }
 
 /// What the rules need to know about one family of the pods' addresses.
@@ -110,6 +112,7 @@ impl SkeletonInputs {
             multicast_rate: spec.options.multicast_rate,
             old_network: spec.options.old_network,
             has_flow_log: spec.options.has_flow_log,
+            has_routes: spec.options.has_routes,
         }
     }
 

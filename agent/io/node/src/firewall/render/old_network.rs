@@ -67,7 +67,7 @@ fn keep_sources(old: OldNetwork, mesh_range: Cidr) -> Vec<Rule> {
 
 /// Keeps the source of the matching packets, unless kube-proxy has marked them for masquerading.
 fn keep_source(rule: Rule) -> Rule {
-    not_marked_for_masquerade(rule).keep_ipv4_source()
+    not_marked_for_masquerade(rule).keep_source(weave_nftables::IpFamily::V4)
 }
 
 /// Returns one match for each device by which packets of the old network arrive.

@@ -18,7 +18,7 @@ use weave_kernel::KernelError;
 use super::Reconciler;
 use super::schedule::FinishedPass;
 use crate::net::channels::{BridgeState, publish};
-use crate::net::error::Problem;
+use crate::net::error::{NetError, Problem};
 use crate::net::observe::{ObservedState, Scope};
 use crate::net::plan::{Plan, plan, steps_on_existing_devices};
 use crate::net::state::{DesiredState, TUNNEL_DEVICES};
@@ -75,6 +75,8 @@ impl Reconciler {
         };
         // This follows `apply`, which takes the queued notifications as handled.
         problems.extend(self.update_transit().err().map(|error| Problem::of_node(&error)));
+        self.exits.forget_kernel();
+        problems.extend(self.update_exits().err().map(|error| Problem::of_node(&error)));
 
         if problems.is_empty()
             && let Some(spec) = self.spec_for_probes()
@@ -99,6 +101,12 @@ impl Reconciler {
         let result = self.transit.update(&self.kernel);
         self.watch_filter.has_foreign_devices = self.transit.is_limited();
         result
+    }
+
+    /// Makes the routes through other nodes follow the newest spec.
+    pub(super) fn update_exits(&mut self) -> Result<(), NetError> {
+        let spec = self.spec.as_deref().ok_or(NetError::NotReady)?;
+        Ok(self.exits.update(&self.kernel, spec)?)
     }
 
     /// Updates the warnings about other programs' routes that overlap the range. After an error, the old ones stay.

@@ -42,6 +42,7 @@ impl Reconciler {
                     send_reply(reply, self.send_as_pod(pod, &packet))
                 }
                 Request::ProbeFirewalls { reply } => send_reply(reply, self.probe_firewalls()),
+                Request::SetRoutes { spec, reply } => send_reply(reply, self.set_routes(*spec)),
                 Request::WaitApplied { reply } => {
                     self.reconcile_if_pods_are_new();
                     send_reply(reply, self.last_pass_result());

@@ -19,7 +19,7 @@ use crate::net::error::{NetError, Problem};
 use crate::net::excerpt;
 use crate::net::observe::Scope;
 use crate::net::plan::plan_update;
-use crate::spec::NodeSpec;
+use crate::spec::{NodeSpec, RoutesSpec};
 
 /// Why the change between two specs needs a pass that reads all objects.
 #[derive(Debug, thiserror::Error)]
@@ -39,7 +39,10 @@ enum NeedsPass {
 impl Reconciler {
     pub(super) fn on_new_spec(&mut self) {
         let newest = self.channels.spec.borrow_and_update().clone();
-        let Some(SharedSpec { without_pods: spec, pods }) = newest else { return };
+        let Some(SharedSpec { without_pods: mut spec, pods }) = newest else { return };
+        if self.exits.has_routes() {
+            Arc::make_mut(&mut spec).options.has_routes = true;
+        }
         let old_pods = self.pods.current();
         self.pods.set_listed(&pods, Instant::now());
         let new_pods = self.pods.current();
@@ -124,8 +127,19 @@ impl Reconciler {
         self.read_notifications(&steps);
         match errors.into_iter().next() {
             Some(problem) => Err(NeedsPass::StepFailed(problem)),
-            None => Ok(()),
+            // The path to an exit node may have changed.
+            None => Ok(self.update_exits()?),
         }
+    }
+
+    pub(super) fn set_routes(&mut self, routes: RoutesSpec) -> Result<(), NetError> {
+        let had_routes = self.exits.has_routes();
+        self.exits.set_spec(routes);
+        if self.exits.has_routes() != had_routes {
+            self.on_new_spec();
+        }
+        // The pass shows the error in the status.
+        self.update_exits().inspect_err(|_| self.schedule.request_pass(Instant::now()))
     }
 }
 

@@ -8,6 +8,7 @@
 //! - A packet from a tunnel must have a destination in the mesh's range. Otherwise any peer could send into this
 //!   node's other networks, with this node's address. The packet can still leave the overlay if this node
 //!   translates its destination later: for a Service, a published port, or a reply to an outside client.
+//!   An exit node also accepts the destinations of its routes, which the table `inet weave_routes` has marked.
 //! - Packets from pods arrive by the bridge, after the guard (the anti-spoofing filter). If a port is removed from
 //!   the bridge, packets that arrive directly by that port are dropped.
 //! - A pod's ICMP errors must be about packets that were sent to it ([`icmp`]).
@@ -17,7 +18,6 @@
 use std::net::Ipv6Addr;
 
 use weave_kernel::names::{BRIDGE_GROUP, PROBE_ETHERTYPE, TUN, TUNNEL_GROUP};
-use weave_kernel::uapi::ARPHRD_ETHER;
 use weave_nftables::uapi::{NF_IP_PRI_RAW, PACKET_HOST, RTN_LOCAL};
 use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6, Layer, Rule};
 use weave_proto::Cidr;
@@ -27,9 +27,10 @@ use crate::firewall::drop_reason::DropReason;
 use crate::firewall::elements::{Set, device};
 use crate::firewall::render::common::{
     DESTINATION, DESTINATION6, EMBEDDED_SOURCE, FRAME_FROM, FixedChain, SOURCE, SOURCE6, TUNNEL_PREFIX,
-    base_chain, chain, count_and_drop, differs_network, equals_network, equals_prefix, except_devices, rule,
-    to_vxlan,
+    base_chain, chain, count_and_drop, differs_network, equals_network, equals_prefix, except_devices,
+    from_ethernet, rule, to_vxlan,
 };
+use crate::firewall::render::exits::Mark;
 use crate::firewall::render::icmp;
 use crate::firewall::render::inputs::{PodFamily, SkeletonInputs};
 use crate::firewall::sources::{block_netmask, host_mask, source_prefixes};
@@ -66,7 +67,10 @@ pub(super) fn first_chain(inputs: &SkeletonInputs) -> Chain {
 
     for PodFamily { ip, range, .. } in inputs.families() {
         let from_tunnel = rule().has_prefix(Field::INPUT_NAME, TUNNEL_PREFIX).ip(ip);
-        let to_other_network = differs_network(from_tunnel, ip.destination(), range);
+        let mut to_other_network = differs_network(from_tunnel, ip.destination(), range);
+        if inputs.has_routes {
+            to_other_network = Mark::DIRECT.differs(to_other_network);
+        }
         rules.push(count_and_drop(to_other_network, DropReason::OutsideRange));
     }
     rules.extend([
@@ -145,7 +149,7 @@ fn source_checks(mesh_range: Cidr, source: &Field, set: Set) -> Vec<Rule> {
     }
 
     // Both rules drop. The lookup in the first also counts the packet for its peer, if that is known.
-    let frame = rule().equals(Field::INPUT_TYPE, ARPHRD_ETHER.to_ne_bytes());
+    let frame = from_ethernet(rule());
     rules.push(count_and_drop(frame.within([FRAME_FROM], Set::Senders.name()), DropReason::ForgedSource));
     rules.push(count_and_drop(rule(), DropReason::ForgedSource));
     rules

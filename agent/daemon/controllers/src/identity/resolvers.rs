@@ -1,4 +1,5 @@
-//! Finds the host's DNS servers, which containers may ask. Their answers count for policies with domain names.
+//! Finds the host's DNS servers, which containers may ask. Their answers count for policies with domain names,
+//! and a default route leaves queries to them alone.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -15,7 +16,7 @@ const STUB_SERVERS: &str = "/run/systemd/resolve/resolv.conf";
 const READ_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Returns the servers of a file like `/etc/resolv.conf`. An address of the loopback device would be the container's own.
-pub(super) fn read(resolv_conf: &Path) -> BTreeSet<IpAddr> {
+pub(crate) fn read(resolv_conf: &Path) -> BTreeSet<IpAddr> {
     // If a file cannot be read, it names no server, and containers have not got any from it.
     let servers_in = |path| weave_dns::resolvers(path).unwrap_or_default();
     let mut servers: BTreeSet<_> = servers_in(resolv_conf).iter().map(SocketAddr::ip).collect();
@@ -27,7 +28,7 @@ pub(super) fn read(resolv_conf: &Path) -> BTreeSet<IpAddr> {
 }
 
 /// Keeps `servers` up to date. Never returns.
-pub(super) async fn watch(resolv_conf: &Path, servers: &watch::Sender<BTreeSet<IpAddr>>) {
+pub(crate) async fn watch(resolv_conf: &Path, servers: &watch::Sender<BTreeSet<IpAddr>>) {
     loop {
         weave_os::tick::sleep(READ_INTERVAL).await;
         let found = read(resolv_conf);

@@ -1,0 +1,151 @@
+//! Finds the namespace of each pod of this node, and the interfaces by which a container could bypass its routes.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use weave_cni_server::other_networks::{OtherInterface, find_other_interfaces};
+use weave_kernel::names::Mac;
+use weave_kernel::{KernelError, Netlink};
+use weave_node::net::BridgeState;
+use weave_node::net::exits::refused_interfaces;
+use weave_node::spec::RoutesSpec;
+use weave_proto::local::cni::PodPort;
+use weave_proto::routes::Route;
+use weave_routes::forwarding::{NextHop, Selection};
+use weave_routes::{covers, selects};
+
+use crate::identity::Identities;
+
+/// The most containers that one problem names.
+const MAX_NAMED: usize = 5;
+
+struct Container {
+    name: String,
+    address: IpAddr,
+    /// `None` if it is unknown.
+    namespace: Option<String>,
+    /// Whether its runtime is expected to report the namespace in a moment.
+    is_pending: bool,
+    other_interfaces: Vec<OtherInterface>,
+    /// The destinations that it has recently tried to reach by these interfaces.
+    refused: Vec<IpAddr>,
+}
+
+/// The pods and containers of this node, by their host interfaces.
+#[derive(Default)]
+pub(super) struct Containers(BTreeMap<String, Container>);
+
+impl Containers {
+    /// Replaces the containers. After an error, they keep the other interfaces that were found before.
+    pub(super) fn read(&mut self, identities: &Identities, pods: Vec<PodPort>) -> Result<(), KernelError> {
+        let mut earlier = std::mem::take(&mut self.0);
+        if identities.is_in_kubernetes() {
+            for PodPort { host_interface, address, pod, .. } in pods {
+                let namespace = pod
+                    .as_ref()
+                    .and_then(|pod| pod.split_once('/'))
+                    .map(|(namespace, _)| namespace.to_owned());
+                let name = pod.unwrap_or_else(|| address.to_string());
+                let container = Container {
+                    name,
+                    address,
+                    namespace,
+                    is_pending: false,
+                    other_interfaces: Vec::new(),
+                    refused: Vec::new(),
+                };
+                self.0.insert(host_interface, container);
+            }
+            return Ok(());
+        }
+
+        for local in identities.local().borrow().values() {
+            let port = &local.attached.port;
+            let container = Container {
+                name: local.name(),
+                address: port.address,
+                namespace: local.identity.as_ref().ok().map(|identity| identity.namespace.to_string()),
+                is_pending: local.is_pending,
+                refused: Vec::new(),
+                other_interfaces: earlier
+                    .remove(&port.host_interface)
+                    .map(|old| old.other_interfaces)
+                    .unwrap_or_default(),
+            };
+            self.0.insert(port.host_interface.clone(), container);
+        }
+        if self.0.is_empty() {
+            return Ok(());
+        }
+        let mut found = find_other_interfaces(&Netlink::open_route()?, &self.0.keys().cloned().collect())?;
+        for (host_interface, container) in &mut self.0 {
+            container.other_interfaces = found.remove(host_interface).unwrap_or_default();
+        }
+        for (Mac(mac), destination) in refused_interfaces()? {
+            let has_interface = |container: &&mut Container| {
+                container.other_interfaces.iter().any(|other| other.mac == Some(mac))
+            };
+            if let Some(container) = self.0.values_mut().find(has_interface) {
+                container.refused.push(destination);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn add_to(&self, spec: &mut RoutesSpec, bridge: &BridgeState) {
+        let forwarding = &mut spec.forwarding;
+        forwarding.pod_cidrs = [bridge.mesh_range].into_iter().chain(bridge.ipv6.map(Into::into)).collect();
+        for container in self.0.values() {
+            let selection =
+                container.namespace.as_deref().map(|name| Selection::new(&forwarding.routes, Some(name)));
+            let twin = bridge.ipv6.and_then(|range| range.address(container.address)).map(IpAddr::V6);
+            forwarding
+                .pods
+                .extend([container.address].into_iter().chain(twin).map(|address| (address, selection)));
+
+            let macs = container.other_interfaces.iter().filter_map(|interface| interface.mac);
+            spec.second_interfaces.extend(macs.map(|mac| (Mac(mac), selection)));
+            spec.has_starting_container |= container.is_pending;
+            // Only this node has a route to a pod with the address of another IPAM plugin.
+            if !bridge.mesh_range.contains(container.address) {
+                spec.nodes.insert(container.address);
+            }
+        }
+    }
+
+    /// Returns why containers cannot use a route.
+    pub(super) fn problems(&self, route: &Route, hop: NextHop) -> Vec<String> {
+        let mut problems = Vec::new();
+        if !route.from.is_empty()
+            && let Some(names) =
+                self.names(|container| container.namespace.is_none() && !container.is_pending)
+        {
+            problems.push(format!(
+                "the namespace of {names} is unknown, so connections to the route's destination are dropped: check that \
+                 the agent can ask Docker or podman, and restart the container"
+            ));
+        }
+        let bypasses = |container: &Container| {
+            let is_selected = container.namespace.as_ref().is_some_and(|namespace| selects(route, namespace));
+            // A route for all containers also selects those that never use it.
+            let is_needed = !route.from.is_empty() || container.refused.iter().any(|&to| covers(route, to));
+            is_selected && is_needed && !container.other_interfaces.is_empty()
+        };
+        if hop != NextHop::Local
+            && let Some(names) = self.names(bypasses)
+        {
+            problems.push(format!(
+                "a published port or a second network leads {names} around the route, so such connections are refused: \
+                 remove it, and publish the port with a proxy container in another namespace"
+            ));
+        }
+        problems
+    }
+
+    /// Returns the names of the matching containers. `None` if there is none.
+    fn names(&self, matches: impl Fn(&Container) -> bool) -> Option<String> {
+        let matching = self.0.values().filter(|container| matches(container));
+        let names: Vec<_> = matching.map(|container| container.name.as_str()).take(MAX_NAMED).collect();
+        (!names.is_empty()).then(|| names.join(", "))
+    }
+}

@@ -1,0 +1,438 @@
+//! The table `inet weave_routes`, which marks the packets of routes through other nodes. It exists only in a mesh with
+//! routes. `net::exits` has the routing rules that follow these marks.
+//!
+//! | chain | on the node of | purpose |
+//! |---|---|---|
+//! | `from_pod` | the pod | marks each packet that leaves the overlay: for an exit node, as refused, or as direct |
+//! | `other_network` | the pod | refuses what a container sends around its routes, by a second interface |
+//! | `keep_source` | the pod | prevents masquerading, which is left to the exit node |
+//! | `leave` | the pod | drops routed packets that would leave outside a tunnel |
+//! | `reply` | the pod | accepts outside source addresses only in replies to routed connections |
+//! | `served` | the exit | admits packets to the destinations of its routes |
+//! | `answer_probe` | the exit | confirms these destinations in pings, so it needs no running agent |
+//!
+//! Each packet is judged by the present routes, so a change also applies to open connections.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use weave_nftables::flow_counters::{self, TEST_MAC, set_name};
+use weave_nftables::uapi::{NF_IP_PRI_NAT_DST, NF_IP_PRI_NAT_SRC, NF_IP_PRI_RAW, RTN_LOCAL};
+use weave_nftables::{
+    BaseHook, Chain, Element, Field, Hook, IpFamily, KeyField, Layer, Rule, Set, Table, TableFamily, Verdict,
+    octets,
+};
+use weave_proto::routes::{Destination, Route};
+use weave_proto::{Cidr, PeerName};
+use weave_routes::UNROUTED;
+use weave_routes::forwarding::{NextHop, Selection};
+
+use super::common::{
+    DESTINATION_PORT, FRAME_FROM, FixedChain, ICMP_TYPE, TUNNEL_PREFIX, base_chain, chain, differs_network,
+    equals_network, from_ethernet, prepend, prepend_if_present, rule, with_dnat,
+};
+use super::flow_log::COUNT_LEAVING;
+use super::inputs::{PodFamily, SkeletonInputs};
+use crate::firewall::elements::{ROUTES_TABLE, device};
+use crate::firewall::exit_probe;
+use crate::firewall::hook_counters::outside_address;
+use crate::spec::RoutesSpec;
+
+/// The bit in the mark of a connection that a route applies to.
+pub(crate) const ROUTED_CONNECTION: u32 = 0x4000_0000;
+/// The bridge on which Docker gives containers with published ports a second interface.
+const DOCKER_GATEWAY_BRIDGE: &str = "docker_gwbridge";
+/// The flag in the state of a connection's first packet: `NF_CT_STATE_BIT(IP_CT_NEW)`.
+const NEW_CONNECTION: [u8; 4] = 8_u32.to_ne_bytes();
+const ORIGINAL: [u8; 1] = [0];
+const REPLY: [u8; 1] = [1];
+const DNS_PORT: u16 = 53;
+
+/// Maps from a pod's address, and from the MAC address of a second interface, to the chain with the pod's routes.
+const PODS: &str = "pods";
+const INTERFACES: &str = "interfaces";
+/// The keys of [`INTERFACES`]. Older kernels cannot use a map as a set.
+const INTERFACE_MACS: &str = "interface_macs";
+/// The bridges on which a starting container may have a second interface that is not known yet.
+const UNCHECKED_BRIDGES: &str = "unchecked_bridges";
+/// The second interfaces whose packets were refused recently, each with the destination. Rules fill it.
+pub(crate) const REFUSED: &str = "refused";
+const MAX_REFUSED: u32 = 1024;
+const REFUSED_LIFETIME: Duration = Duration::from_secs(600);
+const NODES: &str = "nodes";
+const RESOLVERS: &str = "resolvers";
+/// The MAC addresses of all exit nodes.
+const EXITS: &str = "exits";
+const UNKNOWN_POD: &str = "unknown_pod";
+
+/// The agent's part of a packet's mark.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Mark(pub(crate) u8);
+
+impl Mark {
+    /// These bits avoid those of kube-proxy, `portmap`, netavark and Tailscale.
+    pub(crate) const MASK: u32 = 0x7f << Self::SHIFT;
+    const SHIFT: u32 = 24;
+
+    /// No rule has judged the packet.
+    pub(crate) const NONE: Self = Self(0);
+    /// The packet may leave by the node's own routes.
+    pub(crate) const DIRECT: Self = Self(1);
+    pub(crate) const REFUSED: Self = Self(2);
+    /// The packet comes from an exit node, so it may have an outside source address.
+    const FROM_EXIT: Self = Self(3);
+    /// The exit nodes in use have this mark and the following ones.
+    pub(crate) const FIRST_EXIT: Self = Self(4);
+
+    pub(crate) const fn bits(self) -> u32 {
+        (self.0 as u32) << Self::SHIFT
+    }
+
+    fn field() -> Field {
+        Field::MARK.masked(Self::MASK.to_ne_bytes())
+    }
+
+    fn matches(self, rule: Rule) -> Rule {
+        rule.equals(Self::field(), self.bits().to_ne_bytes())
+    }
+
+    pub(super) fn differs(self, rule: Rule) -> Rule {
+        rule.differs(Self::field(), self.bits().to_ne_bytes())
+    }
+
+    fn set(self, rule: Rule) -> Rule {
+        rule.set_mark(Self::MASK, self.bits())
+    }
+}
+
+/// Extends the table `inet weave`, which must let the marked packets pass.
+pub(super) fn extend(table: &mut Table) {
+    prepend(table, FixedChain::FromTunnel, [Mark::FROM_EXIT.matches(rule()).accept()]);
+    // The flow log would leave a connection into a tunnel to the other node, which does not know the pod.
+    prepend_if_present(table, COUNT_LEAVING, [routed(rule()).goto(flow_counters::CHAIN)]);
+}
+
+/// An exit node that is in use.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct MarkedExit {
+    pub(crate) mark: Mark,
+    /// The tunnel device that leads to it. `None` without a path.
+    pub(crate) device: Option<&'static str>,
+}
+
+/// The table with the elements of its sets.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct RoutesTable {
+    pub(crate) skeleton: Table,
+    pub(crate) elements: BTreeMap<String, BTreeSet<Element>>,
+}
+
+impl RoutesTable {
+    pub(crate) fn new(
+        inputs: &SkeletonInputs,
+        spec: &RoutesSpec,
+        exits: &BTreeMap<PeerName, MarkedExit>,
+    ) -> Self {
+        let builder = Builder { inputs, families: inputs.families(), spec, exits };
+        let (mut sets, elements): (Vec<_>, Vec<_>) = builder.sets().into_iter().unzip();
+        let elements = sets.iter().map(|set| set.name.to_string()).zip(elements).collect();
+        for &PodFamily { ip, .. } in &builder.families {
+            let set = Set::new(set_name(REFUSED, ip), vec![KeyField::Mac, KeyField::address(ip)]);
+            sets.push(Set { size: Some(MAX_REFUSED), lifetime: Some(REFUSED_LIFETIME), ..set });
+        }
+        let mut chains = builder.arriving_chains();
+        chains.extend(builder.classifying_chains());
+        chains.extend(builder.leaving_chains());
+        let skeleton =
+            Table { table_family: TableFamily::Inet, name: ROUTES_TABLE, counters: Vec::new(), sets, chains };
+        Self { skeleton, elements }
+    }
+}
+
+struct Builder<'a> {
+    inputs: &'a SkeletonInputs,
+    families: Vec<PodFamily>,
+    spec: &'a RoutesSpec,
+    exits: &'a BTreeMap<PeerName, MarkedExit>,
+}
+
+impl Builder<'_> {
+    fn sets(&self) -> Vec<(Set, BTreeSet<Element>)> {
+        let RoutesSpec { forwarding, second_interfaces, nodes, resolvers, has_starting_container, .. } =
+            self.spec;
+        let entry = |key, selection: &Option<Selection>| Element {
+            verdict: Some(Verdict::Goto(chain_name(*selection))),
+            ..Element::new(key)
+        };
+        let interfaces = second_interfaces.iter().map(|(mac, selection)| entry(mac.0.to_vec(), selection));
+        let macs = second_interfaces.keys().map(|mac| Element::new(mac.0.to_vec()));
+        let exits = forwarding.exits().into_iter().map(|exit| Element::new(exit.mac().to_vec()));
+        let bridge = has_starting_container.then(|| Element::new(device(DOCKER_GATEWAY_BRIDGE).to_vec()));
+        let mut sets = vec![
+            (Set::verdict_map(INTERFACES, vec![KeyField::Mac]), interfaces.collect()),
+            (Set::new(INTERFACE_MACS, vec![KeyField::Mac]), macs.collect()),
+            (Set::new(EXITS, vec![KeyField::Mac]), exits.collect()),
+            (Set::new(UNCHECKED_BRIDGES, vec![KeyField::Device]), bridge.into_iter().collect()),
+        ];
+
+        for &PodFamily { ip, .. } in &self.families {
+            let key = vec![KeyField::address(ip)];
+            let pods = forwarding.pods.iter().filter(|(address, _)| IpFamily::of(**address) == ip);
+            let pods = pods.map(|(&address, selection)| entry(octets(address), selection));
+            sets.push((Set::verdict_map(set_name(PODS, ip), key.clone()), pods.collect()));
+            for (name, addresses) in [(NODES, nodes), (RESOLVERS, resolvers)] {
+                let addresses = addresses.iter().filter(|&&address| IpFamily::of(address) == ip);
+                let elements = addresses.map(|&address| Element::new(octets(address)));
+                sets.push((Set::new(set_name(name, ip), key.clone()), elements.collect()));
+            }
+        }
+        sets
+    }
+
+    /// Returns the chains that mark packets from tunnels, just before `inet weave` checks their addresses.
+    fn arriving_chains(&self) -> Vec<Chain> {
+        let mut from_tunnel = Vec::new();
+        if let Some(own) = self.inputs.address {
+            let ping = rule().ipv4().icmp().equals(ICMP_TYPE, [exit_probe::ECHO_REQUEST]);
+            let probe = ping.equals(Field::IPV4_DESTINATION, octets(own));
+            from_tunnel
+                .push(probe_equals(probe, exit_probe::MAGIC_AT, &exit_probe::MAGIC).goto("answer_probe"));
+        }
+        for family in &self.families {
+            let to_outside =
+                differs_network(family.sent_from_range(rule()), family.ip.destination(), family.range);
+            from_tunnel.push(to_outside.goto("served"));
+            from_tunnel.push(family.sent_from_range(rule()).accept());
+        }
+        // The data plane has checked the sender of an encrypted packet.
+        let from_exit = from_ethernet(rule()).within([FRAME_FROM], EXITS);
+        from_tunnel.push(Mark::FROM_EXIT.set(from_exit));
+
+        let destinations: BTreeSet<_> = self.spec.served.iter().map(|route| route.to).collect();
+        let answers = destinations.into_iter().map(|to| {
+            let (kind, address) = exit_probe::encode_destination(to);
+            let probe = probe_equals(
+                probe_equals(rule(), exit_probe::KIND_AT, &kind),
+                exit_probe::ADDRESS_AT,
+                &address,
+            );
+            probe.set_transport_bytes(exit_probe::ANSWER_AT, exit_probe::SERVED).accept()
+        });
+
+        let hook = BaseHook::filter(Hook::Prerouting, NF_IP_PRI_RAW - 1);
+        vec![
+            base_chain("arrive", hook, vec![from_any_tunnel().goto("from_tunnel")]),
+            chain("from_tunnel", from_tunnel),
+            chain("answer_probe", answers.collect()),
+            chain("served", self.served_rules()),
+        ]
+    }
+
+    /// Returns the rules that mark the packets which this exit node forwards. `inet weave` drops the others.
+    fn served_rules(&self) -> Vec<Rule> {
+        let (defaults, networks): (Vec<_>, Vec<_>) =
+            self.spec.served.iter().partition(|route| route.to == Destination::Default);
+        let admit = |routes: Vec<&Route>| -> Vec<Rule> {
+            let matches = routes.into_iter().flat_map(|route| self.matches(route));
+            matches.map(|rule| Mark::DIRECT.set(rule).accept()).collect()
+        };
+        let mut rules = admit(networks);
+        if !defaults.is_empty() {
+            let closed = UNROUTED.iter().map(|(network, _)| network).chain(&self.spec.own_networks);
+            rules.extend(closed.map(|&network| to_network(network).accept()));
+            rules.push(to_this_node().accept());
+            rules.extend(admit(defaults));
+        }
+        rules
+    }
+
+    /// Returns the chains that mark packets for routing. They come after DNAT, so they see the real destination.
+    fn classifying_chains(&self) -> Vec<Chain> {
+        let mut classify: Vec<_> = self
+            .families
+            .iter()
+            .map(|family| family.sent_to_range(family.sent_from_range(rule())).accept())
+            .collect();
+        let is_new = rule().differs(Field::CONNECTION_STATE.masked(NEW_CONNECTION), [0; 4]);
+        classify.extend([
+            self.on_bridge().goto("from_pod"),
+            from_any_tunnel().goto("reply"),
+            from_ethernet(rule()).within([FRAME_FROM], INTERFACE_MACS).goto("other_network"),
+            is_new.within([Field::INPUT_NAME], UNCHECKED_BRIDGES).goto("other_network"),
+        ]);
+
+        let choose = || rule().verdict(Verdict::Jump("choose".to_owned()));
+        let mut from_pod = vec![Mark::DIRECT.set(rule()), is_reply().accept()];
+        for &PodFamily { ip, .. } in &self.families {
+            // The agent's test of other firewalls has a source that no pod has, and never leaves the node.
+            let test = from_ethernet(to_network(Cidr::host(outside_address(ip))));
+            from_pod.push(test.equals(FRAME_FROM, TEST_MAC).accept());
+        }
+        from_pod.extend([choose(), Mark::DIRECT.differs(rule()).set_connection_bits(ROUTED_CONNECTION)]);
+        let mut other_network = vec![is_reply().accept(), choose()];
+        other_network.extend([Mark::NONE, Mark::DIRECT].map(|mark| mark.matches(rule()).accept()));
+        other_network.push(Mark::REFUSED.set(rule()));
+        for &PodFamily { ip, .. } in &self.families {
+            let key = [FRAME_FROM, ip.destination()];
+            other_network.push(from_ethernet(rule()).ip(ip).add_to_set(key, &set_name(REFUSED, ip)));
+        }
+
+        let mut chains = vec![
+            base_chain("classify", BaseHook::filter(Hook::Prerouting, NF_IP_PRI_NAT_DST + 20), classify),
+            chain("from_pod", from_pod),
+            chain("other_network", other_network),
+            chain("reply", self.reply_rules()),
+            chain("choose", self.choosing_rules()),
+        ];
+        for selection in self.spec.forwarding.selections().into_iter().map(Some).chain([None]) {
+            chains.push(Chain {
+                name: chain_name(selection).into(),
+                hook: None,
+                rules: self.route_rules(selection),
+            });
+        }
+        chains
+    }
+
+    /// Returns the rules that skip the destinations to which no route applies, and lead to the sender's routes.
+    fn choosing_rules(&self) -> Vec<Rule> {
+        let ranges = self.families.iter().map(|family| family.range);
+        let unrouted = UNROUTED.iter().map(|(network, _)| *network);
+        let skipped = ranges.chain(self.inputs.old_network.map(|old| old.range)).chain(unrouted);
+        let mut rules: Vec<_> = skipped.map(|network| to_network(network).verdict(Verdict::Return)).collect();
+        rules.push(to_this_node().verdict(Verdict::Return));
+        for &PodFamily { ip, .. } in &self.families {
+            rules.push(self.on_bridge().ip(ip).map(ip.source(), &set_name(PODS, ip)));
+        }
+        rules.push(self.on_bridge().goto(UNKNOWN_POD));
+        rules.push(from_ethernet(rule()).map(FRAME_FROM, INTERFACES));
+        rules.push(rule().goto(UNKNOWN_POD));
+        rules
+    }
+
+    /// Returns the rules for the routes of a pod. If its namespace is unknown, they drop the packets for which it
+    /// matters. The pod then retransmits them.
+    fn route_rules(&self, selection: Option<Selection>) -> Vec<Rule> {
+        let mut rules = Vec::new();
+        let mut exemptions = self.exemptions_from_default();
+        for (position, route, hop) in self.spec.forwarding.entries() {
+            if selection.is_some_and(|selection| !selection.contains(position)) {
+                continue;
+            }
+            if route.to == Destination::Default {
+                rules.append(&mut exemptions);
+            }
+            let mark = match hop {
+                NextHop::Local => Mark::DIRECT,
+                NextHop::Refused => Mark::REFUSED,
+                NextHop::Exit(peer) => self.exits.get(&peer).map_or(Mark::REFUSED, |exit| exit.mark),
+            };
+            let is_certain = selection.is_some() || route.from.is_empty();
+            for rule in self.matches(route) {
+                rules.push(if is_certain { mark.set(rule).verdict(Verdict::Return) } else { rule.drop() });
+            }
+        }
+        rules
+    }
+
+    /// Returns the rules by which a default route leaves Services, nodes and DNS alone.
+    fn exemptions_from_default(&self) -> Vec<Rule> {
+        let mut exempt = vec![with_dnat(rule())];
+        for &PodFamily { ip, .. } in &self.families {
+            let to = |set| rule().ip(ip).within([ip.destination()], &set_name(set, ip));
+            exempt.push(to(NODES));
+            let queries = [to(RESOLVERS).udp(), to(RESOLVERS).tcp()];
+            exempt.extend(queries.map(|rule| rule.equals(DESTINATION_PORT, DNS_PORT.to_be_bytes())));
+        }
+        exempt.into_iter().map(|rule| rule.verdict(Verdict::Return)).collect()
+    }
+
+    fn reply_rules(&self) -> Vec<Rule> {
+        let mut rules: Vec<_> =
+            self.families.iter().map(|family| family.sent_from_range(rule()).accept()).collect();
+        if let Some(old) = self.inputs.old_network {
+            rules.push(equals_network(rule().ipv4(), Field::IPV4_SOURCE, old.range).accept());
+        }
+        // With the mark of an exit node behind the same device, a check of the reverse path finds that device.
+        let marks: BTreeMap<_, _> =
+            self.exits.values().filter_map(|exit| Some((exit.device?, exit.mark))).collect();
+        for (name, mark) in marks {
+            rules.push(mark.set(rule().equals(Field::INPUT_NAME, device(name))));
+        }
+        rules.extend([routed(is_reply()).accept(), rule().drop()]);
+        rules
+    }
+
+    fn leaving_chains(&self) -> Vec<Chain> {
+        let outside_tunnels = rule().lacks_prefix(Field::OUTPUT_NAME, TUNNEL_PREFIX);
+        // This includes the node's own ICMP errors about replies, which would show its address to the server.
+        let of_connection = routed(outside_tunnels.clone()).equals(Field::CONNECTION_DIRECTION, ORIGINAL);
+        let untracked = outside_tunnels.equals(Field::INPUT_NAME, device(self.inputs.names.bridge));
+        let leave = vec![
+            of_connection.drop(),
+            Mark::NONE.matches(rule()).accept(),
+            Mark::DIRECT.differs(untracked).drop(),
+            // VXLAN's outer packet would inherit the mark, and be routed into the tunnel again.
+            Mark::NONE.set(rule()),
+        ];
+        let keep_source =
+            self.families.iter().map(|family| routed(rule()).ip(family.ip).keep_source(family.ip));
+        vec![
+            base_chain("leave", BaseHook::filter(Hook::Postrouting, NF_IP_PRI_RAW - 1), leave),
+            // After the flow log's chain, and before all chains that translate the source.
+            base_chain(
+                "keep_source",
+                BaseHook::nat(Hook::Postrouting, NF_IP_PRI_NAT_SRC - 12),
+                keep_source.collect(),
+            ),
+        ]
+    }
+
+    /// Matches the packets to a route's destination, with one rule per family.
+    fn matches(&self, route: &Route) -> Vec<Rule> {
+        let all = match route.to {
+            Destination::Network(network) => vec![(IpFamily::of(network.first()), to_network(network))],
+            Destination::Default => {
+                self.families.iter().map(|family| (family.ip, rule().ip(family.ip))).collect()
+            }
+        };
+        let without_exceptions = |(ip, rule): (IpFamily, Rule)| {
+            let exceptions = route.except.iter().filter(|network| IpFamily::of(network.first()) == ip);
+            exceptions.fold(rule, |rule, &network| differs_network(rule, ip.destination(), network))
+        };
+        all.into_iter().map(without_exceptions).collect()
+    }
+
+    fn on_bridge(&self) -> Rule {
+        rule().equals(Field::INPUT_NAME, device(self.inputs.names.bridge))
+    }
+}
+
+fn chain_name(selection: Option<Selection>) -> String {
+    selection.map_or_else(|| UNKNOWN_POD.to_owned(), |selection| format!("routes_{:x}", selection.id()))
+}
+
+fn from_any_tunnel() -> Rule {
+    rule().has_prefix(Field::INPUT_NAME, TUNNEL_PREFIX)
+}
+
+fn is_reply() -> Rule {
+    rule().equals(Field::CONNECTION_DIRECTION, REPLY)
+}
+
+fn routed(rule: Rule) -> Rule {
+    rule.differs(Field::CONNECTION_MARK.masked(ROUTED_CONNECTION.to_ne_bytes()), [0; 4])
+}
+
+fn to_network(network: Cidr) -> Rule {
+    let ip = IpFamily::of(network.first());
+    equals_network(rule().ip(ip), ip.destination(), network)
+}
+
+fn to_this_node() -> Rule {
+    rule().equals(Field::DESTINATION_TYPE, RTN_LOCAL.to_ne_bytes())
+}
+
+fn probe_equals(rule: Rule, offset: u32, value: &[u8]) -> Rule {
+    rule.equals(Field::payload(Layer::Transport, offset, value.len() as u32), value)
+}
