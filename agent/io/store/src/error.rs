@@ -46,7 +46,8 @@ pub enum StoreError {
     #[error(
         "the store {path} was deleted or replaced while the agent runs, so no change can be saved: stop the agent, \
          restore the data directory from a copy, or start again without it: this node then joins as a new peer, and \
-         `weave rmpeer` on another node frees the addresses of the old one"
+         `weave rmpeer` on another node frees the addresses of the old one (in Kubernetes, the agents do that \
+         themselves)"
     )]
     Gone { path: PathBuf },
     #[error(
@@ -57,7 +58,7 @@ pub enum StoreError {
     #[error(
         "the store {path} is damaged: {reason}. Nothing was changed. Restore the file from a copy, or move it away \
          and start again: this node then joins as a new peer, and `weave rmpeer` on another node frees the \
-         addresses of the old one"
+         addresses of the old one (in Kubernetes, the agents do that themselves)"
     )]
     Damaged { path: PathBuf, reason: Cause },
     #[error(

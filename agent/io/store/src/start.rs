@@ -93,7 +93,8 @@ fn warn_of_identity(stored: &StoredPeer, archived: Option<PeerName>, new: PeerNa
             %old,
             %new,
             "the store was made on another machine, so it was archived, and this node is a new peer; if the old one \
-             no longer exists, run `weave rmpeer` with its name on any node to free its addresses"
+             no longer exists, run `weave rmpeer` with its name on any node to free its addresses (in Kubernetes, \
+             the agents do that themselves)"
         );
     }
     if machine.is_unknown() {

@@ -6,6 +6,10 @@ use std::fmt;
 use weave_proto::PeerName;
 use weave_proto::peer::MAX_PEERS;
 
+/// How the operator removes a peer that is gone for good.
+const REMOVAL: &str =
+    "run `weave rmpeer` (`weave revoke` in a locked mesh, `kubectl delete node` in Kubernetes)";
+
 /// What a request waits for. It is the cause of the error if the request times out.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of each reason explains its fields")]
@@ -54,9 +58,7 @@ pub enum WaitingFor {
     Roster,
     #[error("waiting for {0} to give free addresses")]
     Donor(PeerName),
-    #[error(
-        "{0} owns the address and cannot be reached: reconnect it, or run `weave rmpeer` if it is gone for good"
-    )]
+    #[error("{0} owns the address and cannot be reached: reconnect it, or if it is gone for good, {REMOVAL}")]
     Owner(PeerName),
     #[error(
         "every address of the range is taken: free some; only a new mesh can have a larger --ipalloc-range (`weave reset` \
@@ -64,20 +66,19 @@ pub enum WaitingFor {
     )]
     FreedAddress,
     #[error(
-        "no reachable peer has a free address: reconnect {}, or run `weave rmpeer` for those that are gone for good",
+        "no reachable peer has a free address: reconnect {}, or for those that are gone for good, {REMOVAL}",
         CommaSeparated(.unreachable)
     )]
     Space { unreachable: Vec<PeerName> },
     #[error(
-        "the mesh has the most nodes possible, {MAX_PEERS}: remove one with `weave reset` or `weave rmpeer`"
+        "the mesh has the most nodes possible, {MAX_PEERS}: run `weave reset` on one, or if it is gone, {REMOVAL}"
     )]
     Room,
     /// The removal of a peer needs more signatures, and all other owners are in reach.
     #[error("waiting for {0} more acknowledgements")]
     Acknowledgements(usize),
     #[error(
-        "waiting for {missing} more acknowledgements: reconnect {}, or run `weave rmpeer` for them, too, if they are gone \
-         for good",
+        "waiting for {missing} more acknowledgements: reconnect {}, or if they are gone for good, too, {REMOVAL}",
         CommaSeparated(.unreachable)
     )]
     Owners { missing: usize, unreachable: Vec<PeerName> },
