@@ -37,6 +37,7 @@ pub fn mesh(nodes: u16) -> Status {
     let peers: Vec<PeerStatus> = (0..nodes).map(|number| peer_status(number, nodes)).collect();
     let mut status = sample();
     status.name = name(0);
+    status.nickname = peers[0].nickname.clone();
     status.problems.clear();
 
     let ipam = status.ipam.as_mut().unwrap();
