@@ -25,10 +25,13 @@ impl Database<'_> {
         names.extend([address.to_owned(), format!("db.{namespace}"), "DB.Weave.Local.".to_owned()]);
         ensure!(names.len() >= 8, "{names:?}");
 
-        // Each command gives the same answer for each name, and on both nodes.
         let container = if namespace == "default" { "db".to_owned() } else { format!("{namespace}-db-1") };
+        let trace = run(other_node, &format!("trace {client} db"))?;
+        ensure!(trace.contains(&format!(" {namespace}/{container} (")), "{trace}");
+
+        // Each command gives the same answer for each name, and on both nodes.
         let mut commands = vec![
-            (format!("trace {client} NAME"), format!(" {namespace}/{container} (")),
+            (format!("trace {client} NAME"), "answer".to_owned()),
             ("flows --to NAME".to_owned(), format!("{namespace}/db")),
             ("dns-lookup NAME".to_owned(), format!("{address}\n")),
         ];
