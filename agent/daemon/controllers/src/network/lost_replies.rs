@@ -1,7 +1,7 @@
 //! Explains why the replies from a network of `--no-masquerade` are dropped.
 //!
-//! Such a network often has one route to the pod CIDR, through one node. That node passes the replies on, but other
-//! nodes accept outside source addresses only from the exit nodes of a route.
+//! Such a network often has one route to the pod CIDR, through one node. With `--no-gateway`, that node drops the
+//! replies to the pods of other nodes. Otherwise these nodes do, unless it is the exit node of a route.
 
 use std::time::{Duration, Instant};
 
@@ -23,9 +23,9 @@ const FOREIGN_SOURCE: &str = "foreign source";
 pub async fn watch(networks: Vec<Cidr>, status: StatusReceiver, notes: Notes) {
     let networks = Vec::from_iter(networks.iter().map(Cidr::to_string)).join(", ");
     let warning = format!(
-        "packets from other nodes are dropped for their source address, as happens if a network of --no-masquerade \
-         ({networks}) replies through another node: add a route to that network through that node (`weave route add \
-         NETWORK --via NODE`, or the chart's value `routes`), or give the network a route to each node's own pods"
+        "packets from outside addresses to pods are dropped, as happens if a network of --no-masquerade ({networks}) \
+         replies through another node than the pod's: make that node the network's exit node (`weave route add NETWORK \
+         --via NODE`, or the chart's value `routes`), or give the network a route to each node's own pods"
     );
     let mut last_count = 0;
     let mut series: Option<(Instant, Instant)> = None;
@@ -43,7 +43,8 @@ pub async fn watch(networks: Vec<Cidr>, status: StatusReceiver, notes: Notes) {
 }
 
 fn dropped(status: &Status) -> u64 {
-    let by_vxlan = status.node.drops.get(DropReason::ForgedSource.name());
+    let by_firewall =
+        [DropReason::NoGateway, DropReason::ForgedSource].map(|reason| status.node.drops.get(reason.name()));
     let encrypted = status.tunnels.as_ref().and_then(|tunnels| tunnels.drops.get(FOREIGN_SOURCE));
-    by_vxlan.into_iter().chain(encrypted).sum()
+    by_firewall.into_iter().chain([encrypted]).flatten().sum()
 }
