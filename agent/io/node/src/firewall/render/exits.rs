@@ -7,7 +7,7 @@
 //! | `other_network` | the pod | refuses what a container sends around its routes, by a second interface |
 //! | `keep_source` | the pod | prevents masquerading, which is left to the exit node |
 //! | `leave` | the pod | drops routed packets that would leave outside a tunnel |
-//! | `reply` | the pod | accepts outside source addresses only in replies to routed connections |
+//! | `from_exit` | the pod | accepts outside source addresses only in replies to routed connections |
 //! | `served` | the exit | admits packets to the destinations of its routes |
 //! | `answer_probe` | the exit | confirms these destinations in pings, so it needs no running agent |
 //!
@@ -256,7 +256,7 @@ impl Builder<'_> {
         let is_new = rule().differs(Field::CONNECTION_STATE.masked(NEW_CONNECTION), [0; 4]);
         classify.extend([
             self.on_bridge().goto("from_pod"),
-            from_any_tunnel().goto("reply"),
+            from_any_tunnel().goto("from_exit"),
             from_ethernet(rule()).within([FRAME_FROM], INTERFACE_MACS).goto("other_network"),
             is_new.within([Field::INPUT_NAME], UNCHECKED_BRIDGES).goto("other_network"),
         ]);
@@ -281,7 +281,7 @@ impl Builder<'_> {
             base_chain("classify", BaseHook::filter(Hook::Prerouting, NF_IP_PRI_NAT_DST + 20), classify),
             chain("from_pod", from_pod),
             chain("other_network", other_network),
-            chain("reply", self.reply_rules()),
+            chain("from_exit", self.reply_rules()),
             chain("choose", self.choosing_rules()),
         ];
         for selection in self.spec.forwarding.selections().into_iter().map(Some).chain([None]) {
