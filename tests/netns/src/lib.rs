@@ -40,6 +40,7 @@ pub mod containerd;
 pub mod disk;
 pub mod dns;
 pub mod docker;
+pub mod exits;
 pub mod family;
 pub mod faulty_card;
 pub mod fingerprint;

@@ -33,9 +33,14 @@ impl Pod {
 
     /// Does the same with more `CNI_ARGS`, each after a semicolon.
     pub fn attach_with(host: &Host, namespace: Netns, name: &str, arguments: &str) -> Result<Self> {
+        Self::attach_as(host, namespace, name, &format!(";K8S_POD_NAMESPACE=lab{arguments}"))
+    }
+
+    /// As [`Self::attach_with`], if `arguments` name the pod's namespace.
+    pub fn attach_as(host: &Host, namespace: Netns, name: &str, arguments: &str) -> Result<Self> {
         let conf = cni::weave_conf(CNI_VERSION, host);
         let mut call = Call::new(host.shim_program(), "ADD", &namespace, &conf);
-        call.args = Some(format!("IgnoreUnknown=1;K8S_POD_NAMESPACE=lab;K8S_POD_NAME={name}{arguments}"));
+        call.args = Some(format!("IgnoreUnknown=1;K8S_POD_NAME={name}{arguments}"));
         let result = call.succeed(&*host.ns()?)?;
         let address = cni::first_address(&result)?;
         let mut pod = Self { name: name.to_owned(), namespace, address, ip: address.into(), result, conf };

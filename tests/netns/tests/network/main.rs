@@ -11,6 +11,7 @@ mod drift;
 mod dscp;
 mod ecn;
 mod encryption;
+mod exits;
 mod express_queue;
 mod firewalls;
 mod flow_cache;

@@ -82,3 +82,26 @@ fn list_and_load(flags: &[&str]) {
         Ok(())
     });
 }
+
+#[test]
+#[ignore = "needs other versions of nft: make test-system"]
+fn all_nft_versions_can_list_and_load_the_table_of_routes() {
+    run_in_lab(|lab| {
+        let [a, hub] = lab.locked_mesh(["a", "hub"], &["--ipv6-prefix=auto"])?;
+        let _pod = a.pod_in("billing")?;
+        a.route("add default --via hub,a --from billing --except 192.168.1.0/24")?;
+        a.route("add 2001:db8:7::/48 --via hub")?;
+        a.wait_route("default", Some("hub"), &["ready", "ready"])?;
+        let (node, empty) = (a.ns()?, hub.bare_pod("empty")?);
+        for suite in SUITES {
+            let program = program(suite)?;
+            let table = list(&node, &program, "table inet weave_routes")?;
+            ensure!(table.contains("ip daddr != 192.168.1.0/24"), "nft of {suite} shows:\n{table}");
+            let rules = format!("flush ruleset\n{table}");
+            empty
+                .succeed(command::words(&program, ["-f", "-"]), &rules)
+                .with_context(|| format!("nft of {suite}"))?;
+        }
+        Ok(())
+    });
+}

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
+use weave_netns::exits::{PARTNER, wait_source};
 use weave_netns::lab::{GATEWAY, OUTSIDE};
 use weave_netns::probe::{self, PORT, Probe, Server};
 use weave_netns::system::System;
@@ -163,6 +164,40 @@ fn long_firewalld_passes_what_pods_need_after_the_printed_commands() {
         Probe::tcp(one.ns(), other.service()).ensure_blocked()?;
         follow(b, &eventually("only b fails", || failed_check(&a.host, "b"))?)?;
         eventually("the pod connects", || probe::ask_tcp(one.ns(), other.service()).map(drop))
+    });
+}
+
+#[test]
+#[ignore = "needs firewalld and ufw: make test-system STAGE=long"]
+fn long_routes_pass_firewalld_and_ufw_at_both_ends() {
+    run_in_lab(|lab| {
+        let (a, b) = (System::with_firewalls(lab.host("a")?)?, System::with_firewalls(lab.host("b")?)?);
+        a.run("echo '<zone><interface name=\"eth0\"/></zone>' > /etc/firewalld/zones/public.xml")?;
+        a.spawn("nice -n -5 firewalld --nofork")?;
+        eventually("firewalld runs", || a.run("firewall-cmd --state").map(drop))?;
+        b.run("ufw --force enable")?;
+        for (node, program) in [(&a, "firewall-cmd "), (&b, "ufw ")] {
+            node.run(&Vec::from_iter(MANUAL.lines().filter(|line| line.starts_with(program))).join("\n"))?;
+        }
+        a.host.found_locked(&[])?;
+        b.host.join(&a.host.invite(&[])?, &[])?;
+        let _partner = Server::start_at(lab.underlay(), "partner", PARTNER)?;
+        let ends = [(&a.host, a.host.pod_in("to-b")?, &b.host), (&b.host, b.host.pod_in("to-a")?, &a.host)];
+        for reload in ["true", "firewall-cmd --reload"] {
+            a.run(reload)?;
+            b.run("ufw reload")?;
+            for (host, pod, exit) in &ends {
+                a.host.route(&format!("add default --via {0} --from to-{0}", exit.name()))?;
+                wait_source(pod.ns(), PARTNER, exit.address())?;
+                eventually("the exit node answers probes", || {
+                    let routes = host.status(&[])?["node"]["routes"].take();
+                    let is_ready = |route: &Value| route["exits"][0]["state"] == "ready";
+                    ensure!(routes.as_array().is_some_and(|routes| routes.iter().all(is_ready)), "{routes}");
+                    Ok(())
+                })?;
+            }
+        }
+        Ok(())
     });
 }
 

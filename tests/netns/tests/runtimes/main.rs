@@ -9,6 +9,7 @@ mod cri;
 mod dns;
 mod docker;
 mod docker_firewall;
+mod exits;
 mod external_ipam;
 mod faulty_disk;
 mod gvisor;

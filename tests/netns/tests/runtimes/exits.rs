@@ -1,0 +1,72 @@
+//! Docker's containers follow their routes from the first packet on, and cannot go around them by a published port.
+
+use anyhow::ensure;
+use weave_netns::containerd::IMAGE;
+use weave_netns::exits::{LAN, Lan, PARTNER, PRINTER, Witness, ensure_source, wait_source};
+use weave_netns::probe::{self, PORT, Probe, Server};
+use weave_netns::{Docker, eventually, run_in_lab};
+
+const RUN: &str = "docker run --security-opt apparmor=unconfined --stop-timeout 0 --network weave";
+const BILLING: &str = "--label com.docker.compose.project=billing";
+
+#[test]
+#[ignore = "needs Docker: make test-system"]
+fn docker_container_never_goes_around_its_route() {
+    run_in_lab(|lab| {
+        let [a, hub] = [lab.host("a")?, lab.host("hub")?];
+        let mut dockers = Vec::new();
+        for host in [&a, &hub] {
+            host.ns()?.sysctl("net.ipv4.ip_forward", "0")?;
+            dockers.push(Docker::start(lab, host)?);
+        }
+        a.found_locked(&[&Docker::agent_flag(&a)])?;
+        hub.join(&a.invite(&[])?, &[&Docker::agent_flag(&hub)])?;
+        a.setup_cni()?;
+        let docker = &dockers[0];
+        docker.run("docker network create --driver weave --ipam-driver weave weave")?;
+        let _partner = Server::start_at(lab.underlay(), "partner", PARTNER)?;
+        a.route("add default --via hub --from billing")?;
+        docker.run(&format!("{RUN} -d --name worker {BILLING} {IMAGE}"))?;
+        wait_source(&docker.ns("worker")?, PARTNER, hub.address())?;
+
+        // The only packet of each job leaves before Docker reports its labels.
+        let ping = format!("--rm --entrypoint ping {IMAGE} -c 1 -W 3 {}", PARTNER.ip());
+        docker.run(&format!("{RUN} {ping}"))?;
+        let witness = Witness::start(lab, "ip")?;
+        for _ in 0..3 {
+            docker.run(&format!("{RUN} {BILLING} {ping}"))?;
+            let published = docker.try_run(&format!("{RUN} {BILLING} -p 8081:{PORT} {ping}"))?;
+            ensure!(published.code == Some(1), "{published:?}");
+        }
+
+        docker.run(&format!("{RUN} -d --name web {BILLING} -p 8080:{PORT} {IMAGE}"))?;
+        let web = docker.ns("web")?;
+        let _server = Server::start(&web, "web", PORT)?;
+        eventually("the status names the container", || {
+            let problems = a.route_status("default")?["problems"].to_string();
+            ensure!(problems.contains("leads web around the route"), "{problems}");
+            Ok(())
+        })?;
+        let worker = docker.ns("worker")?;
+        Probe::tcp(&web, PARTNER).with_control(Probe::tcp(&worker, PARTNER)).ensure_refused()?;
+        probe::ask_tcp(lab.underlay(), (a.address(), 8080).into())?;
+        witness.ensure_only(&[&hub])?;
+
+        docker.run(&format!("{RUN} -d --name proxy -p 8082:{PORT} {IMAGE}"))?;
+        let proxy = docker.ns("proxy")?;
+        wait_source(&proxy, PARTNER, a.address())?;
+
+        // A route for all containers names only those that have tried to use it.
+        let _lan = Lan::behind(&hub)?;
+        a.route(&format!("add {LAN} --via hub"))?;
+        wait_source(&worker, PRINTER, Lan::NODE)?;
+        ensure!(a.route_status(LAN)?["problems"].to_string() == "[]");
+        Probe::tcp(&proxy, PRINTER).with_control(Probe::tcp(&worker, PRINTER)).ensure_refused()?;
+        eventually("the status names the proxy", || {
+            let problems = a.route_status(LAN)?["problems"].to_string();
+            ensure!(problems.contains("leads proxy around"), "{problems}");
+            Ok(())
+        })?;
+        ensure_source(&worker, PARTNER, hub.address())
+    });
+}
