@@ -9,6 +9,7 @@
 mod attachment;
 mod dataplane;
 mod domains;
+mod exits;
 mod flow_log;
 mod idle;
 mod multicast;
@@ -61,6 +62,8 @@ enum Part {
     Multicast,
     /// Tunnels in user space against fastdp.
     Tunnels(Vec<Group>),
+    /// A stream through an exit node against one to a pod on that node.
+    Exits,
     /// The pause of encrypted packets at an update, against its budget.
     Updates,
     /// Weave against wireguard-go, Nebula and Docker Swarm's overlay.
@@ -85,6 +88,7 @@ parts: handmade   the hand-made network against the underlay (needs no agent; no
        policies   1,000 network policies for 10,000 pods against budgets, and against no policies
        flows      the flow log against agents without one; its memory and disk against budgets
        domains    DNS lookups under a policy with domain names against budgets
+       exits      a stream through an exit node against one to a pod on that node
        updates    the pause of encrypted packets at a restart, a handover and `weave set`
        rest       memory and processor time of an idle agent against budgets";
 
@@ -113,6 +117,7 @@ fn run() -> Result<()> {
             Part::Attachment => attachment::measure(&settings, plan.rounds),
             Part::Multicast => multicast::measure(&settings, plan.rounds),
             Part::Peers => peers::measure(&settings, plan.rounds),
+            Part::Exits => exits::measure(&settings, plan.rounds),
             Part::Updates => updates::measure(&settings, plan.rounds),
             Part::Idle => idle::measure(&settings, plan.rounds),
             Part::Tables => tables::measure(&settings, plan.rounds),
@@ -144,6 +149,7 @@ fn plan(mut arguments: impl Iterator<Item = String>) -> Result<Plan> {
             "cni" => plan.parts.push(Part::Attachment),
             "multicast" => plan.parts.push(Part::Multicast),
             "peers" => plan.parts.push(Part::Peers),
+            "exits" => plan.parts.push(Part::Exits),
             "updates" => plan.parts.push(Part::Updates),
             "rest" => plan.parts.push(Part::Idle),
             "tables" => plan.parts.push(Part::Tables),
@@ -167,6 +173,7 @@ fn plan(mut arguments: impl Iterator<Item = String>) -> Result<Plan> {
             Part::Policies,
             Part::FlowLog,
             Part::Domains,
+            Part::Exits,
             Part::Updates,
             Part::Idle,
         ];
