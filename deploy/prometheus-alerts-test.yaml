@@ -93,6 +93,29 @@ tests:
           - labels: ALERTS{alertname="WeaveSlowPath", alertstate="firing", job="weave", instance="plain", severity="warning"}
             value: 1
 
+  - name: packet loss raises an alert only if the agent warns of it
+    interval: 1m
+    input_series:
+      - series: weave_peer_packet_loss_ratio{job="weave", instance="faulty", nickname="a"}
+        values: 0.08x10
+      - series: weave_peer_packet_loss_ratio{job="weave", instance="faulty", nickname="b"}
+        values: 0x10
+      - series: weave_problems{job="weave", instance="faulty", kind="packet_loss", severity="warning"}
+        values: 1x10
+      - series: weave_peer_packet_loss_ratio{job="weave", instance="congested", nickname="a"}
+        values: 0.08x10
+      - series: weave_problems{job="weave", instance="congested", kind="packet_loss", severity="warning"}
+        values: 0x10
+    alert_rule_test:
+      - alertname: WeavePacketLoss
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: weave, instance: faulty}
+            exp_annotations:
+              summary: faulty loses up to 8% of its packets with other nodes.
+              description: Run `weave nodes` on faulty. It shows the loss on each path.
+              runbook: docs/reference/metrics.md#weavepacketloss
+
   - name: a large mesh counts the peers that have no series
     interval: 1m
     input_series:

@@ -93,6 +93,19 @@ groups:
             block UDP 6784 or 6785.
           runbook: docs/reference/metrics.md#weaveslowpath
 
+      # The agent's warning tells a faulty path from an uplink that TCP fills, which loses packets too.
+      - alert: WeavePacketLoss
+        expr: >-
+          max by (job, instance) (weave_peer_packet_loss_ratio{job="weave"})
+          and on (job, instance) weave_problems{kind="packet_loss"} > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} loses up to {{ $value | humanizePercentage }} of its packets with other nodes.'
+          description: Run `weave nodes` on {{ $labels.instance }}. It shows the loss on each path.
+          runbook: docs/reference/metrics.md#weavepacketloss
+
       - alert: WeaveAddressesRunOut
         expr: sum by (job) (weave_ipam_free_ips{job="weave"}) / max by (job) (weave_max_ips{job="weave"}) < 0.1
         for: 15m

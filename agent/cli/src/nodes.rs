@@ -11,7 +11,7 @@ use clap::Args;
 use serde::Serialize;
 use weave_os::time::unix_time;
 use weave_proto::local::members::AbsenceMark;
-use weave_proto::local::status::{MethodName, Status};
+use weave_proto::local::status::{LossStatus, MethodName, Status};
 use weave_proto::text::{abridged, abridged_with};
 use weave_proto::{Ipv6Range, PeerName};
 use weave_status::absence::marks;
@@ -34,6 +34,7 @@ const MAX_PROBLEMS: usize = 32;
 pub(super) const LONG_ABOUT: &str = "\
 List the nodes of the mesh, this one first. A node is online if this node's agent reaches its agent. The path, its \
 encryption and its latency are those from this node to that one; `weave check` tests all other pairs, too. \
+The packet loss is that of round trips in the last two minutes, and is shown only for paths with traffic. \
 Each online node is asked for its problems, which follow the table on standard error.
 
 An offline node is listed until `weave rmpeer` removes it, or `weave revoke` in a locked mesh. With --verbose or in a pipe, \
@@ -95,6 +96,8 @@ struct NodePath {
     via: Option<String>,
     encrypted: bool,
     round_trip_us: Option<u64>,
+    /// `None` if the path has had too little traffic.
+    loss: Option<LossStatus>,
 }
 
 pub(super) fn run(agent: &AgentClient, args: NodesArgs, terminal: &mut Terminal<'_>) -> CommandResult {
@@ -175,6 +178,7 @@ pub(super) fn list_nodes(status: &Status, health: &MeshHealth) -> Vec<Node> {
                 via: method.via.and_then(|relay| names.get(&relay).cloned()),
                 encrypted: method.encrypted,
                 round_trip_us: method.round_trip_us,
+                loss: method.loss,
             }),
             health: health.get(&peer).cloned().unwrap_or_default(),
             member: admissions.remove(&peer),

@@ -154,6 +154,7 @@ fn find_periodic(names: &Names, status: &Status, origin: TargetOrigin) -> Vec<Pr
     problems.extend(connections::failed_connections(status, &peers, origin));
     problems.extend(connections::secret_mismatch(status));
     problems.extend(reachability::slow_path(names, status, &peers));
+    problems.extend(reachability::packet_loss(&peers));
     problems.extend(reachability::narrow_path(status, &peers));
     problems.extend(host_names::shared_host_names(status, &peers));
     problems.extend(keys::overdue_keys(status, &peers));

@@ -88,6 +88,7 @@ fn vxlan_method() -> MethodStatus {
         blocked: Vec::new(),
         obstacle: None,
         round_trip_us: None,
+        loss: None,
         rejected: Vec::new(),
         session: None,
     }

@@ -26,7 +26,7 @@ pub const MAX_SELECTED: usize = 32;
 pub struct PeerSelection {
     /// The first unreachable peers by name, so that all nodes select the same ones.
     pub unreachable: Vec<PeerName>,
-    /// Reachable peers without a path, and then those with a slow one.
+    /// Reachable peers without a path, and then those with a slow or lossy one.
     pub impaired: Vec<PeerName>,
     /// Other peers with a link or traffic: the linked ones, and then those that have sent the most bytes.
     pub active: Vec<PeerName>,
@@ -76,7 +76,7 @@ fn is_impaired(peer: &PeerStatus, owners: &BTreeSet<PeerName>) -> bool {
 }
 
 fn is_slow(method: &MethodStatus) -> bool {
-    method.via.is_some() || !method.blocked.is_empty()
+    method.via.is_some() || !method.blocked.is_empty() || method.sustained_loss().is_some()
 }
 
 /// Returns [`PeerSelection::unreachable`]. Peers that may be absent are left out.

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use weave_os::time::timestamp;
 use weave_proto::local::members::AbsenceMark;
-use weave_proto::local::status::Severity;
+use weave_proto::local::status::{LossStatus, Severity};
 use weave_status::answers::health::NodeHealth;
 use weave_status::render::Table;
 
@@ -24,7 +24,7 @@ pub(crate) enum Columns {
 pub(super) fn table(nodes: &[Node], now: u64) -> Table {
     let has_members = nodes.iter().any(|node| node.member.is_some());
     let mut headings =
-        vec!["NAME", "ADDRESS", "UNDERLAY", "STATE", "PATH", "ENCRYPTED", "ROUND-TRIP", "VERSION"];
+        vec!["NAME", "ADDRESS", "UNDERLAY", "STATE", "PATH", "ENCRYPTED", "ROUND-TRIP", "LOSS", "VERSION"];
     if has_members {
         headings.extend(["ADMITTED", "INVITATION"]);
     }
@@ -41,6 +41,7 @@ pub(super) fn table(nodes: &[Node], now: u64) -> Table {
             path_text(node),
             node.path.as_ref().map(|path| if path.encrypted { "yes" } else { "no" }.to_owned()),
             latency_text(node),
+            loss(node).map(|loss| loss.to_string()),
             node.health.version().map(str::to_owned),
         ];
         if has_members {
@@ -60,7 +61,7 @@ fn addresses_text(node: &Node) -> Option<String> {
 
 /// Returns the table for a terminal.
 pub(crate) fn screen_rows(nodes: &[Node], columns: Columns, now: u64) -> Vec<Vec<Cell>> {
-    let mut headings = vec!["NAME", "ADDRESS", "UNDERLAY", "STATE", "PATH", "LATENCY"];
+    let mut headings = vec!["NAME", "ADDRESS", "UNDERLAY", "STATE", "PATH", "LATENCY", "LOSS"];
     if columns == Columns::Health {
         headings.extend(["VERSION", "PROBLEMS"]);
     }
@@ -74,6 +75,7 @@ pub(crate) fn screen_rows(nodes: &[Node], columns: Columns, now: u64) -> Vec<Vec
             state_cell(node, now),
             path_cell(node),
             optional_cell(latency_text(node), Tone::Plain),
+            loss_cell(node),
         ];
         if columns == Columns::Health {
             row.push(optional_cell(node.health.version(), Tone::Plain));
@@ -118,6 +120,15 @@ fn path_cell(node: &Node) -> Cell {
 fn latency_text(node: &Node) -> Option<String> {
     let micros = node.path.as_ref()?.round_trip_us?;
     Some(format!("{:.1} ms", micros as f64 / 1000.0))
+}
+
+fn loss(node: &Node) -> Option<LossStatus> {
+    node.path.as_ref()?.loss
+}
+
+fn loss_cell(node: &Node) -> Cell {
+    let is_sustained = loss(node).is_some_and(|loss| loss.sustained);
+    optional_cell(loss(node), if is_sustained { Tone::Warning } else { Tone::Plain })
 }
 
 /// Returns the worst severity of a node's known problems. [`Severity`] sorts errors first.

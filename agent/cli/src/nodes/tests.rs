@@ -9,6 +9,7 @@ fn table_is_the_one_in_the_manual() {
     let mut status = sample();
     let mut method = status.router.connections[0].method.clone().unwrap();
     (method.name, method.encrypted, method.round_trip_us) = (MethodName::Sleeve, true, Some(12_340));
+    method.loss = Some(LossStatus { probes: 400, lost: 2, sustained: false });
     status.router.peers[1].method = Some(method);
     status.router.peers.pop();
     let absent =

@@ -35,6 +35,7 @@ mod forwarding;
 mod health;
 mod jitter;
 mod known_peers;
+mod loss;
 mod needs;
 mod peer;
 mod pmtu;
@@ -201,13 +202,23 @@ impl Overlay {
         let usage = peer.usage(id, now);
         let Some(path) = peer.paths.get_mut(&id) else { return };
 
-        // The nonce belongs to a small probe, or to one that tests the path MTU.
+        let mut meter = peer.loss.as_mut().filter(|meter| meter.path == id);
+        if let Some(meter) = &mut meter {
+            meter.on_reply(reply.nonce, path.health.shortest_round_trip, now);
+        }
+
+        // Only replies to small probes and to those that test the path MTU show that the path is alive.
         let sent = match path.health.take_probe(reply.nonce) {
             Some(sent) => Some(sent),
             None => path.pmtu.on_reply(reply.nonce, reply.packet_len, usage, now),
         };
         let Some(sent) = sent else { return };
 
+        if let Some(meter) = meter
+            && path.health.unanswered_before(sent) > 1
+        {
+            meter.on_outage_ended(now);
+        }
         path.health.on_reply(sent, now);
         if id == PathId::FASTDP {
             self.survey.on_reply(reply.peer);

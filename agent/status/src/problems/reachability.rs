@@ -176,3 +176,22 @@ pub(super) fn narrow_path(status: &Status, peers: &OtherPeers<'_>) -> Option<Pro
         "raise the MTU of the network between the nodes to at least 1280 bytes, and restart no agent before";
     if_affected(ProblemKind::NarrowPath, summary, affected, Some(remedy))
 }
+
+/// Returns the paths with a sustained packet loss.
+pub(super) fn packet_loss(peers: &OtherPeers<'_>) -> Option<Problem> {
+    let mut affected = Vec::new();
+    for peer in peers.values().filter(|peer| peer.is_reachable) {
+        let Some(method) = peer.method else { continue };
+        let Some(loss) = method.sustained_loss() else { continue };
+        let reason = match method.via.and_then(|relay| peers.get(&relay)) {
+            Some(relay) => format!("{loss} through {}", relay.label),
+            None => loss.to_string(),
+        };
+        affected.push(Affected::new(&peer.label, reason));
+    }
+
+    let summary = "packet loss between this node and others";
+    let remedy = "compare the column LOSS of `weave nodes` on both nodes: one that loses packets to all others \
+        probably has a faulty uplink. `mtr` to the other node's underlay address shows where packets are lost";
+    if_affected(ProblemKind::PacketLoss, summary, affected, Some(remedy))
+}

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use weave_node::firewall::DropReason;
 use weave_proto::local::status::{
-    ConnectionState, ConnectionStatus, InvitationState, InvitationStatus, MembershipStatus, MethodName,
-    MethodStatus, Obstacle, PeerStatus, ProblemCategory, ProblemStatus, RejectedMethod, RevokedStatus,
-    Severity, ShareStatus, Status, TargetStatus,
+    ConnectionState, ConnectionStatus, InvitationState, InvitationStatus, LossStatus, MembershipStatus,
+    MethodName, MethodStatus, Obstacle, PeerStatus, ProblemCategory, ProblemStatus, RejectedMethod,
+    RevokedStatus, Severity, ShareStatus, Status, TargetStatus,
 };
 use weave_reporting::notes::ProblemKind;
 
@@ -286,6 +286,22 @@ fn path_is_a_problem_if_there_is_none_or_a_faster_one_is_blocked() {
         }];
     });
     assert_eq!(found, [""; 0]);
+}
+
+#[test]
+fn packet_loss_is_a_problem_only_if_it_is_sustained() {
+    let mut status = healthy();
+    let mut problems_with = |sustained| {
+        let loss = LossStatus { probes: 600, lost: 31, sustained };
+        status.router.peers[1].method.as_mut().unwrap().loss = Some(loss);
+        ProblemTracker::default().lines(&status, START)
+    };
+    assert!(problems_with(false).is_empty());
+    let [problem] = problems_with(true).try_into().unwrap();
+    assert_eq!(
+        (problem.category, problem.detail.as_deref()),
+        (ProblemCategory::PacketLoss, Some("node2 (5 %)"))
+    );
 }
 
 #[test]

@@ -225,6 +225,7 @@ fn connection_without_a_path_shows_the_reason() {
         blocked: Vec::new(),
         obstacle: None,
         round_trip_us: None,
+        loss: None,
         rejected: Vec::new(),
         session: None,
     });
@@ -251,6 +252,7 @@ fn encrypted_and_relayed_paths_are_marked() {
         blocked: Vec::new(),
         obstacle: None,
         round_trip_us: Some(250),
+        loss: None,
         rejected: Vec::new(),
         session: None,
     };

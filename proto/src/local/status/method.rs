@@ -55,6 +55,9 @@ pub struct MethodStatus {
     /// The smoothed round trip time of its probes in microseconds. `None` before the first reply.
     #[serde(default)]
     pub round_trip_us: Option<u64>,
+    /// The recent packet loss. Missing unless the path has carried traffic for about a minute.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loss: Option<LossStatus>,
     /// The other methods, best first.
     #[serde(default)]
     pub rejected: Vec<RejectedMethod>,
@@ -77,6 +80,11 @@ impl MethodStatus {
         self.name != MethodName::None
     }
 
+    /// Returns the loss if it is high enough for a warning.
+    pub fn sustained_loss(&self) -> Option<LossStatus> {
+        self.loss.filter(|loss| loss.sustained)
+    }
+
     /// Returns whether the obstacle explains that the direct method with this name gets no reply.
     pub fn is_silence_expected(&self, method: MethodName) -> bool {
         match self.obstacle {
@@ -85,6 +93,33 @@ impl MethodStatus {
             Some(Obstacle::Nat) => method == MethodName::FastDp,
             Some(Obstacle::TwoNats | Obstacle::Tcp | Obstacle::NoUdp) => true,
         }
+    }
+}
+
+/// The packet loss on a path in the last two minutes. As with `ping`, it covers both directions together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct LossStatus {
+    /// The number of probes, at least 100.
+    pub probes: u32,
+    /// How many of them got no reply.
+    pub lost: u32,
+    /// Whether the loss is clearly above 3 %, and neither congestion nor a few outages explain it.
+    pub sustained: bool,
+}
+
+impl LossStatus {
+    /// Returns the share of lost probes, from 0 to 1.
+    pub fn ratio(self) -> f64 {
+        f64::from(self.lost) / f64::from(self.probes.max(1))
+    }
+}
+
+/// Writes a whole percentage, because a few hundred probes justify no more digits.
+impl fmt::Display for LossStatus {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let percent = 100.0 * self.ratio();
+        if self.lost > 0 && percent < 1.0 { f.write_str("<1 %") } else { write!(f, "{} %", percent.round()) }
     }
 }
 

@@ -65,6 +65,8 @@ pub enum ProblemCategory {
     FailedConnections,
     /// Packets take a slow path because a faster one gets no reply.
     SlowPath,
+    /// A path keeps losing packets.
+    PacketLoss,
     /// Few addresses are free.
     FewAddresses,
     /// Packets are dropped repeatedly, for a reason that points at a fault.
@@ -80,7 +82,7 @@ pub enum ProblemCategory {
 
 impl ProblemCategory {
     /// Every category that this version reports.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::NotReady,
         Self::NodeNotConfigured,
         Self::LostContainers,
@@ -90,6 +92,7 @@ impl ProblemCategory {
         Self::UnreachablePeers,
         Self::FailedConnections,
         Self::SlowPath,
+        Self::PacketLoss,
         Self::FewAddresses,
         Self::DroppedPackets,
         Self::FailedExitNode,
@@ -108,6 +111,7 @@ impl ProblemCategory {
             Self::UnreachablePeers => "unreachable_peers",
             Self::FailedConnections => "failed_connections",
             Self::SlowPath => "slow_path",
+            Self::PacketLoss => "packet_loss",
             Self::FewAddresses => "few_addresses",
             Self::DroppedPackets => "dropped_packets",
             Self::FailedExitNode => "failed_exit_node",
@@ -133,6 +137,7 @@ impl ProblemCategory {
             Self::UnreachablePeers
             | Self::FailedConnections
             | Self::SlowPath
+            | Self::PacketLoss
             | Self::FewAddresses
             | Self::DroppedPackets
             | Self::FailedExitNode

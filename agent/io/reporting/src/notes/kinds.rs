@@ -334,6 +334,8 @@ kinds! {
         FailedConnections: FailedConnections,
         /// Packets take a slow path because a faster one gets no reply.
         SlowPath: SlowPath,
+        /// A path keeps losing packets.
+        PacketLoss: PacketLoss,
         /// A path passes probes, but no data.
         DamagingPath: Warning,
         /// A path is too narrow for new control connections.

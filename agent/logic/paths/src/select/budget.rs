@@ -12,7 +12,8 @@ use weave_proto::TokenBucket;
 
 use super::health::SuspectPolicy;
 use super::schedule::{
-    LOG_LINE_LIMIT, MIN_RETRY_DELAY, ProbeBudget, ProbeRate, REGULAR_PERCENT, SIZE_PROBE_LIMIT,
+    EXTRA_PROBE_LIMIT, LOG_LINE_LIMIT, MIN_RETRY_DELAY, ProbeBudget, ProbeRate, REGULAR_PERCENT,
+    SIZE_PROBE_LIMIT,
 };
 use super::traffic::Traffic;
 
@@ -23,6 +24,7 @@ pub(crate) type PathCounts = [u32; ProbeBudget::ALL.len()];
 pub(crate) struct Budget {
     probes: [TokenBucket; ProbeBudget::ALL.len()],
     size_probe_bytes: TokenBucket,
+    extra_probes: TokenBucket,
     log_lines: TokenBucket,
     paths: PathCounts,
 }
@@ -32,6 +34,7 @@ impl Budget {
         Self {
             probes: ProbeBudget::ALL.map(|budget| TokenBucket::new(budget.limit())),
             size_probe_bytes: TokenBucket::new(SIZE_PROBE_LIMIT),
+            extra_probes: TokenBucket::new(EXTRA_PROBE_LIMIT),
             log_lines: TokenBucket::new(LOG_LINE_LIMIT),
             paths: PathCounts::default(),
         }
@@ -86,6 +89,11 @@ impl Budget {
         // The bucket never holds more than its burst, so a higher cost could never be paid.
         let cost = len.min(SIZE_PROBE_LIMIT.burst);
         self.size_probe_bytes.take(cost, now).map_err(|wait| retry_at(wait, now))
+    }
+
+    /// Pays for an extra probe that measures loss. Returns false if the budget is used up.
+    pub(crate) fn take_extra_probe(&mut self, now: Instant) -> bool {
+        self.extra_probes.take(1, now).is_ok()
     }
 
     /// Pays for a log line about a path change. Returns false if there have been too many.

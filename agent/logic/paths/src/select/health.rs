@@ -71,6 +71,8 @@ pub(crate) struct Health {
     state: Liveness,
     /// The smoothed round-trip time.
     pub(super) round_trip: Option<Duration>,
+    /// [`Duration::MAX`] before the first reply.
+    pub(super) shortest_round_trip: Duration,
     /// Twice the smoothed or the last round-trip time, whichever is longer, and at least [`REPLY_TIMEOUT`].
     pub(super) reply_timeout: Duration,
 }
@@ -86,6 +88,7 @@ impl Health {
             last_answered_probe: None,
             state: Liveness::Unproven,
             round_trip: None,
+            shortest_round_trip: Duration::MAX,
             reply_timeout: REPLY_TIMEOUT,
         }
     }
@@ -129,6 +132,7 @@ impl Health {
         let round_trip =
             self.round_trip.map_or(trip, |old| (old * (RTT_SMOOTHING - 1) + trip) / RTT_SMOOTHING);
         self.round_trip = Some(round_trip);
+        self.shortest_round_trip = self.shortest_round_trip.min(trip);
         self.reply_timeout = (2 * trip.max(round_trip)).max(REPLY_TIMEOUT);
         if !self.is_alive() {
             self.state = Liveness::Alive { since: now };
@@ -194,6 +198,16 @@ impl Health {
 
     pub(crate) const fn was_probed(&self) -> bool {
         self.last_sent.is_some()
+    }
+
+    /// Returns whether any reply has arrived since the last small probe was sent.
+    pub(crate) fn has_reply_since_last_probe(&self) -> bool {
+        self.last_reply.zip(self.last_sent).is_some_and(|(reply, probe)| reply >= probe.at)
+    }
+
+    /// Counts the small probes without a reply that were sent before `time`.
+    pub(crate) fn unanswered_before(&self, time: Instant) -> usize {
+        self.unanswered.values().filter(|at| **at < time).count()
     }
 
     pub(crate) fn has_unanswered(&self) -> bool {

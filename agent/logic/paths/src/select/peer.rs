@@ -13,6 +13,7 @@ use weave_proto::{Names, PeerName};
 
 use super::budget::PathCounts;
 use super::health::Health;
+use super::loss::LossMeter;
 use super::pmtu::{Pmtu, Usage};
 use super::relays::Relays;
 use super::traffic::Traffic;
@@ -176,6 +177,8 @@ pub(crate) struct PeerState {
     pub(crate) paths: BTreeMap<PathId, Box<PathState>>,
     pub(crate) selected: Option<SelectedPath>,
     pub(super) traffic: Traffic,
+    /// Measures the path that carries traffic, or has recently carried it.
+    pub(super) loss: Option<Box<LossMeter>>,
     /// The number of probed paths, as the budget knows it.
     pub(super) probed_paths: PathCounts,
     pub(super) quic_need: QuicNeed,
@@ -346,6 +349,17 @@ impl PeerState {
     /// Returns whether pods send packets on this path.
     pub(super) fn carries(&self, id: PathId, now: Instant) -> bool {
         self.traffic.has_own(now) && self.selected.is_some_and(|selected| selected.id == id)
+    }
+
+    /// Returns the loss meter of a path, and starts it if needed. `None` unless the path is selected, and
+    /// carries packets of pods or relayed ones.
+    pub(super) fn active_loss_meter(&mut self, id: PathId, now: Instant) -> Option<&mut LossMeter> {
+        let relays_packets = self.traffic.is_relaying && id.is_encrypted() && id.is_direct();
+        if self.selected?.id != id || !(self.traffic.has_own(now) || relays_packets) {
+            return None;
+        }
+        self.loss.take_if(|meter| meter.path != id);
+        Some(self.loss.get_or_insert_with(|| Box::new(LossMeter::new(id, now))))
     }
 
     pub(super) fn usage(&self, id: PathId, now: Instant) -> Usage {

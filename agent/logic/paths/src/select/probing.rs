@@ -1,14 +1,15 @@
 //! Sends the probes that are due, within the budget. [`super::rates`] decides which paths get them, and how
 //! often.
 //!
-//! Small probes test whether a path replies. A path that replies also gets large ones, which test its MTU.
+//! Small probes test whether a path replies. A path that replies also gets large ones, which test its MTU. A
+//! path with traffic that has lost a probe gets extra ones, which measure its [loss](super::loss).
 
 use std::time::Instant;
 
 use weave_proto::PeerName;
 
 use super::health::SuspectPolicy;
-use super::peer::{PathState, PeerState};
+use super::peer::{PathId, PathState, PeerState};
 use super::pmtu::Usage;
 use super::schedule::ProbeRate;
 use super::timers::ProbeTimer;
@@ -17,6 +18,9 @@ use crate::Probe;
 
 /// The [`Probe::packet_len`] that asks for no padding.
 const SMALLEST_PROBE: u32 = 0;
+/// The [`Probe::packet_len`] of an extra probe. It adds no padding either, but only [`SMALLEST_PROBE`] takes
+/// part in the choice of sleeve's port, which expects a reply to each request before the next one.
+pub(super) const EXTRA_PROBE_LEN: u32 = 1;
 
 /// How the small probes of one path are sent.
 #[derive(Clone, Copy)]
@@ -47,12 +51,28 @@ impl Overlay {
             let usage = state.usage(id, now);
             let Some(path) = state.paths.get_mut(&id) else { continue };
 
+            // After a lost probe, sleeve sends the next one on two ports, so it is no fair sample of the loss.
+            let is_fair_sample = path.health.has_reply_since_last_probe();
+            let nonce = self.next_nonce;
             timers.push(self.probe_liveness(peer, path, LivenessProbes { rate, suspect, urgent }, now));
+            let has_sent = self.next_nonce != nonce;
+
             // An idle path that is only kept alive may be metered, so it gets no large probes.
             if path.health.is_alive() && rate != ProbeRate::KeepAlive {
                 timers.push(self.probe_size(peer, path, usage, now));
             }
+
+            if has_sent
+                && is_fair_sample
+                && let Some(meter) = state.active_loss_meter(id, now)
+            {
+                meter.on_probe_sent(nonce, now);
+            }
+            timers.extend(self.probe_loss(peer, state, id, now));
         }
+        state.loss.take_if(|meter| now >= meter.expires_at());
+        timers.extend(state.loss.as_ref().map(|meter| ProbeTimer::on_time(meter.expires_at())));
+
         match timers.into_iter().reduce(ProbeTimer::earliest) {
             Some(timer) => self.timers.set(peer, timer),
             None => self.timers.remove(peer),
@@ -108,6 +128,28 @@ impl Overlay {
             self.send(Probe { peer, path: state.path, nonce, packet_len, urgent: false });
         }
         ProbeTimer::on_time(state.pmtu.due())
+    }
+
+    /// Sends an extra probe if one is due. Returns the timer of the next one. If the budget is used up, the next
+    /// attempt waits for the peer's next update, so that many lossy paths do not cause many wake-ups.
+    fn probe_loss(
+        &mut self,
+        peer: PeerName,
+        state: &mut PeerState,
+        id: PathId,
+        now: Instant,
+    ) -> Option<ProbeTimer> {
+        let path = state.paths.get(&id)?.path;
+        let meter = state.active_loss_meter(id, now)?;
+        if meter.extra_probe_at(now)? <= now {
+            if !self.budget.take_extra_probe(now) {
+                return None;
+            }
+            let nonce = self.next_nonce;
+            meter.on_probe_sent(nonce, now);
+            self.send(Probe { peer, path, nonce, packet_len: EXTRA_PROBE_LEN, urgent: false });
+        }
+        meter.extra_probe_at(now).map(ProbeTimer::on_time)
     }
 
     /// Queues a probe that has `next_nonce`, and uses that nonce up.

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use weave_proto::local::status::{Obstacle, RejectedMethod};
+use weave_proto::local::status::{LossStatus, Obstacle, RejectedMethod};
 use weave_proto::{Names, PeerName};
 
 use super::Overlay;
@@ -27,6 +27,8 @@ pub struct PathReport {
     pub blocked: Vec<Method>,
     /// The smoothed round-trip time of probes.
     pub round_trip: Option<Duration>,
+    /// The recent packet loss. `None` if the path has had too little traffic.
+    pub loss: Option<LossStatus>,
     /// Whether packets must be encrypted.
     pub encryption_required: bool,
     /// The other paths, best first.
@@ -52,6 +54,7 @@ impl Overlay {
 
         let expected_relay = self.expected_relay(state);
         let selected_state = selected.and_then(|selected| state.paths.get(&selected.id));
+        let meter = state.loss.as_ref().filter(|meter| Some(meter.path) == selected_id);
         Some(PathReport {
             path: selected.map(|selected| expected_relay.unwrap_or(selected.path)),
             reason,
@@ -60,6 +63,7 @@ impl Overlay {
             is_measuring_mtu: selected_state.is_some_and(|path| path.pmtu.is_provisional()),
             blocked: blocked_methods(state, selected_id, &context),
             round_trip: selected_state.and_then(|path| path.health.round_trip),
+            loss: meter.and_then(|meter| meter.status(now)),
             encryption_required: context.encryption_required,
             rejected: rejected_paths(state, selected_id, &context, now),
         })

@@ -112,6 +112,9 @@ impl ProbeBudget {
 /// Limits the bytes of probes for packet size. One probe of any size fits.
 pub(crate) const SIZE_PROBE_LIMIT: RateLimit = RateLimit { per_second: 64 * 1024, burst: 64 * 1024 };
 
+/// Limits the extra probes that measure [loss](super::loss). It is enough for five paths at their full rate.
+pub(crate) const EXTRA_PROBE_LIMIT: RateLimit = RateLimit { per_second: 100, burst: 100 };
+
 /// Limits the log lines about path changes. If the uplink fails, only some peers are logged.
 pub(crate) const LOG_LINE_LIMIT: RateLimit = RateLimit { per_second: 1, burst: 20 };
 

@@ -1,5 +1,6 @@
 //! Tests one node's path selection in a simulated network, whose paths can fail, lose packets and change their MTU.
 
+mod loss;
 mod notifications;
 mod on_demand;
 mod probe_budget;

@@ -65,6 +65,7 @@ fn method_status(report: PathReport, mtu: Option<u32>) -> MethodStatus {
         by: None,
         blocked: report.blocked.iter().copied().map(method_name).collect(),
         round_trip_us,
+        loss: report.loss,
         rejected: report.rejected,
         obstacle: None,
         // The agent adds it from the data plane.

@@ -161,6 +161,7 @@ impl Writer<'_> {
         self.reachability(&listed, &lost_owners, &owners)?;
         self.gauges(&table::PEER_OUTSIDE, outside.iter().map(|name| ([name.as_str()], 1.0)))?;
         self.round_trips(&listed)?;
+        self.losses(&listed)?;
         self.traffic(status, &listed)?;
         self.rekeys(&listed)
     }
@@ -197,6 +198,13 @@ impl Writer<'_> {
             }
         }
         self.gauges(&table::PEER_ROUND_TRIP, samples)
+    }
+
+    fn losses(&mut self, listed: &[ListedPeer<'_>]) -> fmt::Result {
+        let samples = listed
+            .iter()
+            .filter_map(|peer| Some((peer.labels(), peer.status.method.as_ref()?.loss?.ratio())));
+        self.gauges(&table::PEER_LOSS, samples)
     }
 
     /// Writes counters by peer, nickname and transport.

@@ -74,6 +74,8 @@ metrics! {
         "1 for each peer in `weave_peer_reachable` that is a machine outside the Kubernetes cluster.";
     PEER_ROUND_TRIP = Weave Gauge "weave_peer_round_trip_seconds" ["peer", "nickname"]
         "Smoothed round trip time of the probes on the path that carries the packets.";
+    PEER_LOSS = Weave Gauge "weave_peer_packet_loss_ratio" ["peer", "nickname"]
+        "Share of the probes of the last two minutes that got no reply, from 0 to 1. Only a path with traffic has a series.";
     PEER_BYTES = Weave Counter "weave_peer_received_bytes" ["peer", "nickname", "transport"]
         "Bytes of pods' packets from the peer, without the headers of VXLAN or of the tunnel.";
     PEER_PACKETS = Weave Counter "weave_peer_received_packets" ["peer", "nickname", "transport"]

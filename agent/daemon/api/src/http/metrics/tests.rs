@@ -3,7 +3,8 @@ use std::time::Duration;
 
 use weave_proto::codec::Kind as Message;
 use weave_proto::local::status::{
-    ConnectionState, ExitState, MethodName, PeerTraffic, ReceivedTraffic, SessionStatus, TunnelStatus,
+    ConnectionState, ExitState, LossStatus, MethodName, PeerTraffic, ReceivedTraffic, SessionStatus,
+    TunnelStatus,
 };
 use weave_reporting::notes::ProblemKind;
 use weave_status::problems::{Problem, ProblemTracker};
@@ -33,6 +34,7 @@ fn complete() -> Status {
     let mut status = sample();
     let mut method = connection(2, ConnectionState::Established, "").method.unwrap();
     (method.name, method.encrypted, method.round_trip_us) = (MethodName::Sleeve, true, Some(1500));
+    method.loss = Some(LossStatus { probes: 400, lost: 2, sustained: false });
     method.session = Some(SessionStatus { sealed_records: 9, opened_records: 9, rekeys: 2 });
     status.router.peers[1].method = Some(method);
     let traffic = |received_packets, reason: &str| PeerTraffic {
@@ -66,6 +68,7 @@ weave_problems{kind="hidden_clients",severity="error"} 0.0
 weave_problems{kind="unreachable_peers",severity="warning"} 1.0
 weave_problems{kind="failed_connections",severity="warning"} 1.0
 weave_problems{kind="slow_path",severity="warning"} 0.0
+weave_problems{kind="packet_loss",severity="warning"} 0.0
 weave_problems{kind="few_addresses",severity="warning"} 0.0
 weave_problems{kind="dropped_packets",severity="warning"} 0.0
 weave_problems{kind="warning",severity="warning"} 0.0
@@ -95,6 +98,7 @@ weave_omitted_peers 0.0
 weave_peer_reachable{peer="7a:3f:00:00:00:02",nickname="node2",method="sleeve",encryption="yes"} 1.0
 weave_peer_reachable{peer="7a:3f:00:00:00:03",nickname="node3",method="none",encryption=""} 0.0
 weave_peer_round_trip_seconds{peer="7a:3f:00:00:00:02",nickname="node2"} 0.0015
+weave_peer_packet_loss_ratio{peer="7a:3f:00:00:00:02",nickname="node2"} 0.005
 weave_peer_received_bytes_total{peer="7a:3f:00:00:00:02",nickname="node2",transport="vxlan"} 4000
 weave_peer_received_bytes_total{peer="7a:3f:00:00:00:02",nickname="node2",transport="tunnel"} 700
 weave_peer_received_bytes_total{peer="7a:3f:00:00:00:03",nickname="node3",transport="vxlan"} 0

@@ -75,9 +75,12 @@ let dropsAtLoad; // The counters of the first report, by reason.
 // Texts
 
 const time = (microseconds) => microseconds ? `${Number((microseconds / 1000).toPrecision(2))} ms` : "";
+const percent = (share) => share > 0 && share < 0.01 ? "<1 %" : `${Math.round(100 * share)} %`;
+const lossText = ({ loss }) => loss ? percent(loss.lost / loss.probes) : "";
+const lossNote = (peer) => peer.loss?.lost ? `${lossText(peer)} loss` : "";
 const nickname = (name) => nodes.get(name)?.nickname ?? name;
 const withNicknames = (text) => text.replace(/\b[0-9a-f]{2}(:[0-9a-f]{2}){5}\b/g, nickname);
-const describe = (peer) => join([peer.state, peer.route, peer.encryption, time(peer.roundTrip)]);
+const describe = (peer) => join([peer.state, peer.route, peer.encryption, time(peer.roundTrip), lossNote(peer)]);
 
 /** Shortens a host name. It keeps the end of the first label, where the hosts of a cluster usually differ. */
 function shorten(name, length) {
@@ -92,7 +95,8 @@ function readPath({ name, reachable, method }) {
   if (!reachable && name in health.excused) return { kind: "off", state: health.excused[name] };
   if (!reachable) return { kind: "down", state: "unreachable" };
   if (!method || method.name === "none") return { kind: "down", state: "no path" };
-  const path = { encryption: method.encrypted ? "encrypted" : "unencrypted", roundTrip: method.round_trip_us };
+  const encryption = method.encrypted ? "encrypted" : "unencrypted";
+  const path = { encryption, roundTrip: method.round_trip_us, loss: method.loss };
   if (method.via) return { ...path, kind: "relay", state: "relayed", route: `${method.by} via ${nickname(method.via)}` };
   if (method.blocked.length) return { ...path, kind: "slow", state: "fallback", route: method.name };
   return { ...path, kind: "fast", state: "direct", route: method.name };
@@ -174,7 +178,7 @@ function drawRows(peers, width) {
     const curve = `M${left} ${middle}c${bend / 2} 0 ${bend / 2} ${y - middle} ${bend} ${y - middle}H${right}`;
     return [...arcs, peerGroup(peer,
       shape(curve, "path"),
-      label(x, y - 9, join([method, time(peer.roundTrip)], " · "), isWide ? "tone name" : "tone"),
+      label(x, y - 9, join([method, time(peer.roundTrip), peer.loss?.sustained && lossNote(peer)], " · "), isWide ? "tone name" : "tone"),
       peer.encryption && label(x, y + 18, join([peer.encryption, via]), "soft"),
       box(peer, right, y))];
   });
@@ -277,7 +281,8 @@ function drawPeers(peers, shown) {
       html("th", { scope: "row" }, html("button", button, peer.nickname)),
       html("td", { class: "tone" }, peer.state),
       html("td", {}, join([peer.route && peer.method.name, peer.encryption])),
-      html("td", { class: "number" }, time(peer.roundTrip)));
+      html("td", { class: "number" }, time(peer.roundTrip)),
+      html("td", { class: peer.loss?.sustained ? "number warning tone" : "number" }, lossText(peer)));
   });
   const command = report.membership?.locked ? "`weave invite`" : "`weave token`";
   const hint = peers.length ? "No peer matches." : `No peers yet. ${command} prints the command that adds one.`;
