@@ -16,7 +16,6 @@ Start here:
   host1#     weave launch --locked     starts an encrypted mesh that admits only invited hosts
   host1#     weave invite              in a second terminal: prints the command that adds a host
   host2#     weave launch --token …    that command; `weave status` then shows the mesh
-
 ";
 
 /// The headings of `weave --help`, each with its commands. A command that is missing here is not listed.
@@ -176,7 +175,7 @@ fn form(arg: &Arg) -> String {
 ///
 /// `command` must have the built-in defaults, and not those of this machine's settings file.
 pub(super) fn write_man_pages(command: Command, dir: &Path) -> CommandResult {
-    let command = command.after_long_help(format!("{QUICK_START}{HELP_FOOTER}"));
+    let command = command.after_long_help(format!("{QUICK_START}\n{HELP_FOOTER}"));
     clap_mangen::generate_to(command, dir).map_err(|error| {
         CommandError::failed(format!("cannot write the man pages to {}: {error}", dir.display()))
     })

@@ -9,16 +9,20 @@ use clap::{Args, Subcommand};
 use weave_os::text::trim;
 use weave_proto::Cidr;
 use weave_proto::local::members::{MembersAnswer, MembersRequest};
-use weave_proto::local::status::{RouteStatus, Status};
+use weave_proto::local::status::{ControlTrust, RouteStatus, Status};
 use weave_proto::routes::{Destination, ExitNode, Route};
-use weave_status::peers::{locked_membership, member_names, resolve_member, split_lists, unique_labels};
+use weave_routes::is_same;
+use weave_status::peers::{
+    locked_membership, member_names, reachable_peers, resolve_member, split_lists, unique_labels,
+};
 use weave_status::render::Table;
-use weave_status::routes::{exit_names, failures, namespaces, remedy};
+use weave_status::routes::{exit_names, failures, is_confirmed, namespaces, remedy};
 
 use self::effects::{affected_containers, describe_addition, describe_removal};
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult};
-use super::members::{Details, Goal, Outcome, admin_status, report, standalone_status, wait_for_nodes};
+use super::members::{Details, Goal, Outcome, admin_status, ensure_standalone, report, wait_for_nodes};
+use super::route_lookup;
 use super::terminal::{JsonArgs, Terminal};
 
 pub(super) const LONG_ABOUT: &str = "\
@@ -142,7 +146,7 @@ fn add(agent: &AgentClient, args: &AddArgs, terminal: &mut Terminal<'_>) -> Comm
     }
     let rollout = wait_for_nodes(agent, &status, Goal::Applied, ROLLOUT_TIMEOUT, terminal)?;
     if let Some(state) = wait_for_exit(agent, &route)
-        && state.active.is_none()
+        && !is_confirmed(&state)
     {
         let reasons = failures(&state);
         let reasons = if reasons.is_empty() { "none has answered yet" } else { &reasons };
@@ -151,6 +155,7 @@ fn add(agent: &AgentClient, args: &AddArgs, terminal: &mut Terminal<'_>) -> Comm
             "no exit node works, so the route's connections fail: {reasons}; {remedy}"
         )]);
     }
+    terminal.print_notes(problems_of_nodes(agent, &route));
     let outcome = Outcome::changed_if(before != after);
     Ok(outcome.with_details(Details::Routes { containers, routes: after }).with_rollout(rollout))
 }
@@ -180,7 +185,12 @@ fn remove(agent: &AgentClient, args: &RouteSelection, terminal: &mut Terminal<'_
 
 /// Returns the status of the admin node. On any other node, the error says how routes are changed there.
 fn status_for_change(agent: &AgentClient, terminal: &mut Terminal<'_>) -> CommandResult<Status> {
-    if locked_membership(&standalone_status(agent, IN_KUBERNETES)?).is_none() {
+    let status = agent.status()?;
+    // The agent of a mesh that is open to anyone refuses to say whether it belongs to a cluster, which none does.
+    if status.router.encryption.control != ControlTrust::PublicSecret {
+        ensure_standalone(agent, &status, IN_KUBERNETES)?;
+    }
+    if locked_membership(&status).is_none() {
         return Err(CommandError::failed(NOT_LOCKED));
     }
     admin_status(agent, IN_KUBERNETES, terminal)
@@ -206,18 +216,36 @@ fn change(agent: &AgentClient, request: MembersRequest) -> CommandResult<(Vec<Ro
     Ok((before, after))
 }
 
-/// Waits a moment until this node has an exit node for a route, and returns the route's state. `None` if the
+/// Waits a moment until the exit node of a route has answered this node, and returns the route's state. `None` if the
 /// agent does not report it, which the rollout has shown already.
 fn wait_for_exit(agent: &AgentClient, route: &Route) -> Option<RouteStatus> {
     let deadline = Instant::now() + EXIT_TIMEOUT;
     loop {
         let mut routes = agent.status().ok()?.node.routes.into_iter();
-        let state = routes.find(|state| state.route.to == route.to && state.route.from == route.from)?;
-        if state.active.is_some() || Instant::now() >= deadline {
+        let state = routes.find(|state| is_same(&state.route, route))?;
+        if is_confirmed(&state) || Instant::now() >= deadline {
             return Some(state);
         }
         sleep(POLL_INTERVAL);
     }
+}
+
+/// Returns what keeps a route from working on single nodes, such as a container with a second network.
+fn problems_of_nodes(agent: &AgentClient, route: &Route) -> Vec<String> {
+    let ask = |status: Status| {
+        let routes = route_lookup::ask(agent, &status, reachable_peers(&status).into_iter().collect())?;
+        Ok((member_names(&status), routes))
+    };
+    let (names, routes) = match agent.status().and_then(ask) {
+        Ok(answers) => answers,
+        Err(error) => return vec![format!("cannot ask the nodes whether the route works: {error}")],
+    };
+    let mut notes = Vec::new();
+    for (peer, node) in names {
+        let states = routes.get(&peer).into_iter().flatten().filter(|state| is_same(&state.route, route));
+        notes.extend(states.flat_map(|state| &state.problems).map(|problem| format!("on {node}, {problem}")));
+    }
+    notes
 }
 
 fn list(status: &Status, output: JsonArgs, terminal: &mut Terminal<'_>) -> CommandResult {

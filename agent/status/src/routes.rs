@@ -26,6 +26,14 @@ pub fn namespaces(route: &Route) -> String {
     if route.from.is_empty() { "all".to_owned() } else { route.from.join(",") }
 }
 
+/// Returns whether the active exit node has confirmed that it serves the route. A new route uses its first exit
+/// node before that.
+pub fn is_confirmed(status: &RouteStatus) -> bool {
+    let is_active =
+        |exit: &&ExitStatus| status.active.as_ref().is_some_and(|active| active.node == exit.node);
+    status.exits.iter().find(is_active).is_some_and(|exit| exit.state == ExitState::Ready)
+}
+
 /// Returns whether the node has no working exit node for a route, and is no longer looking for one.
 pub fn lacks_exit(status: &RouteStatus) -> bool {
     status.active.is_none() && status.exits.iter().all(has_failed)

@@ -29,14 +29,14 @@ pub(super) fn lock_preview(agent: &AgentClient, kubernetes_advice: &str) -> Comm
 }
 
 /// Returns the status of a node that has nothing to do with Kubernetes.
-pub(crate) fn standalone_status(agent: &AgentClient, kubernetes_advice: &str) -> CommandResult<Status> {
+pub(super) fn standalone_status(agent: &AgentClient, kubernetes_advice: &str) -> CommandResult<Status> {
     let status = agent.status()?;
     ensure_standalone(agent, &status, kubernetes_advice)?;
     Ok(status)
 }
 
 /// Fails with `kubernetes_advice` if the mesh belongs to a Kubernetes cluster.
-pub(super) fn ensure_standalone(
+pub(crate) fn ensure_standalone(
     agent: &AgentClient,
     status: &Status,
     kubernetes_advice: &str,

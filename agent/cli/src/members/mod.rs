@@ -16,7 +16,7 @@ pub(super) mod revoke;
 mod risks;
 mod rollout;
 
-pub(super) use checks::{admin_status, locked_status, standalone_status};
+pub(super) use checks::{admin_status, ensure_standalone, locked_status};
 pub(super) use consequences::consequences;
 pub(super) use old_agents::refuse_old_agents;
 pub(super) use outcome::{

@@ -6,7 +6,7 @@ use weave_policy::ClusterState;
 use weave_proto::local::status::Status;
 use weave_proto::routes::{Destination, Route};
 use weave_proto::text::abridged;
-use weave_routes::{covers, selects};
+use weave_routes::{covers, is_same, selects};
 use weave_settings::values::did_you_mean;
 use weave_status::routes::exit_names;
 
@@ -57,7 +57,7 @@ pub(super) fn affected_containers(
 
 /// Describes a new or replaced route. `before` are the routes without that change.
 pub(super) fn describe_addition(route: &Route, before: &[Route], containers: &[AffectedContainer]) -> String {
-    let change = match before.iter().find(|old| old.to == route.to && old.from == route.from) {
+    let change = match before.iter().find(|old| is_same(old, route)) {
         Some(old) => format!("Changed the route to {route}: {}. Before: {}.", path(route), path(old)),
         None => format!("Added the route to {route}: {}.", path(route)),
     };

@@ -7,9 +7,9 @@ pub mod forwarding;
 mod list;
 mod rules;
 pub mod stored;
-pub mod uplink;
 #[cfg(test)]
 mod tests;
+pub mod uplink;
 
-pub use self::list::{RouteList, covers, selects};
+pub use self::list::{RouteList, covers, is_same, selects};
 pub use self::rules::{MAX_EXCEPTIONS, MAX_EXITS, MAX_NAMESPACES, MAX_ROUTES, RouteError, UNROUTED};

@@ -43,7 +43,7 @@ impl RouteList {
     pub fn with(&self, mut route: Route) -> Result<Self, RouteError> {
         rules::normalise(&mut route)?;
         let mut routes = self.to_vec();
-        routes.retain(|other| other.to != route.to || other.from != route.from);
+        routes.retain(|other| !is_same(other, &route));
         routes.push(route);
         Self::new(routes)
     }
@@ -130,6 +130,11 @@ impl From<RouteList> for Vec<Route> {
     fn from(list: RouteList) -> Self {
         list.to_vec()
     }
+}
+
+/// Returns whether both are versions of one route, which its destination and its namespaces identify.
+pub fn is_same(one: &Route, other: &Route) -> bool {
+    one.to == other.to && one.from == other.from
 }
 
 /// Returns whether the containers of `namespace` use the route.

@@ -12,7 +12,7 @@ use weave_netns::probe::{self, Probe, Server};
 use weave_netns::program::Version::{Released, Today};
 use weave_netns::site::{Nat, Site};
 use weave_netns::tutorial::is_same_output;
-use weave_netns::{AgentOptions, Host, Lab, eventually, run_in_lab};
+use weave_netns::{AgentOptions, Host, Lab, Pod, eventually, run_in_lab};
 
 const PAGE: &str = include_str!("../../../../docs/tasks/routes.md");
 const PARTNER_PORT: u16 = 443;
@@ -35,16 +35,8 @@ fn wait_output(host: &Host, line: &str, text: &str) -> Result<()> {
 }
 
 /// Attaches a container that is called `NAMESPACE/NAME`.
-fn container(host: &Host, namespace: &str, name: &str) -> Result<Netns> {
-    let container = host.bare_pod(name)?;
-    let link = host.folder().join(name);
-    std::os::unix::fs::symlink(container.path(), &link)?;
-    host.weave(&[
-        "attach",
-        &format!("--label=works.weave.namespace={namespace}"),
-        &link.display().to_string(),
-    ])?;
-    Ok(container)
+fn container(host: &Host, namespace: &str, name: &str) -> Result<Pod> {
+    Pod::attach_as(host, host.bare_pod(name)?, name, &format!(";K8S_POD_NAMESPACE={namespace}"))
 }
 
 /// A server outside the nodes' network.
@@ -116,12 +108,12 @@ fn page_reaches_a_printer_and_fixes_a_source_address() {
             );
             Ok(())
         })?;
-        let seen = probe::ask_tcp(&web, "192.168.7.50:9100".parse()?)?.client;
+        let seen = probe::ask_tcp(web.ns(), "192.168.7.50:9100".parse()?)?.client;
         ensure!(seen.ip().to_string() == "192.168.7.1", "the printer sees {seen}");
 
         follow(&office, "Give an application a fixed source address", |_| Ok(()))?;
-        partner.ensure_sees(&api, &hub1)?;
-        partner.ensure_sees(&web, &office)?;
+        partner.ensure_sees(api.ns(), &hub1)?;
+        partner.ensure_sees(web.ns(), &office)?;
 
         // The check sends nothing beyond the exit nodes.
         let counter = "table ip beyond { chain out { type filter hook postrouting priority 0; oifname office0 counter; }; }";
@@ -145,7 +137,7 @@ fn page_reaches_a_printer_and_fixes_a_source_address() {
         ensure!(run_json(&office, &format!("policy why web {}", partner.address))?["route"].is_null());
 
         follow(&office, "Change or remove a route", |printed| {
-            partner.ensure_sees(&api, if printed.starts_with("Changed") { &hub2 } else { &office })
+            partner.ensure_sees(api.ns(), if printed.starts_with("Changed") { &hub2 } else { &office })
         })?;
         ensure!(starts() == first_starts, "an agent has restarted");
         Ok(())
@@ -206,7 +198,7 @@ fn revoked_exit_node_breaks_the_route_and_its_namesake_gets_no_role() {
         let api = container(&admin, "billing", "api")?;
         let add = words("route add default --via hub --from billing");
         admin.weave(&add)?;
-        partner.ensure_sees(&api, &hub)?;
+        partner.ensure_sees(api.ns(), &hub)?;
 
         let revoked = admin.try_weave(&words("revoke --yes --no-wait hub"))?;
         ensure!(revoked.success() && revoked.stderr.contains("Its connections will fail"), "{revoked:?}");
@@ -216,14 +208,14 @@ fn revoked_exit_node_breaks_the_route_and_its_namesake_gets_no_role() {
         admin.wait_connected(&[&namesake])?;
 
         wait_output(&admin, "status", "the route to default from billing has no working exit node")?;
-        Probe::tcp(&api, partner.address).ensure_refused()?;
+        Probe::tcp(api.ns(), partner.address).ensure_refused()?;
         let metrics = admin.ns()?.run("curl -sS --noproxy * http://127.0.0.1:6782/metrics")?;
         ensure!(metrics.contains(r#"weave_route_up{destination="default",from="billing"} 0"#), "{metrics}");
         admin.ensure_fails(&["check"], "a route does not work")?;
         admin.ensure_fails(&words(&format!("trace api {}", partner.address)), "at the step \"exit\"")?;
 
         admin.weave(&add)?;
-        partner.ensure_sees(&api, &namesake)
+        partner.ensure_sees(api.ns(), &namesake)
     });
 }
 
@@ -264,7 +256,7 @@ fn policies_judge_the_real_destination() {
         let _other = Server::start_at(lab.underlay(), "other", other)?;
         let api = container(&admin, "billing", "api")?;
         admin.weave(&words("route add default --via hub --from billing"))?;
-        eventually("the other port answers", || probe::ask_tcp(&api, other))?;
+        eventually("the other port answers", || probe::ask_tcp(api.ns(), other))?;
 
         let rule = json!({"to": [{"ipBlock": {"cidr": format!("{OUTSIDE}/32")}}], "ports": [{"port": PARTNER_PORT}]});
         let policy = json!({
@@ -277,8 +269,8 @@ fn policies_judge_the_real_destination() {
         fs::write(folder.join("partner.yaml"), policy.to_string())?;
         admin.weave(&["policy", "apply", "--yes", &folder.display().to_string()])?;
 
-        partner.ensure_sees(&api, &hub)?;
-        Probe::tcp(&api, other).ensure_blocked()?;
+        partner.ensure_sees(api.ns(), &hub)?;
+        Probe::tcp(api.ns(), other).ensure_blocked()?;
         let why = admin.weave(&words(&format!("policy why api {}", partner.address)))?;
         ensure!(why.contains("is allowed") && why.contains("through the exit node hub"), "{why}");
         admin.ensure_fails(&words(&format!("policy why api {other}")), "is denied")

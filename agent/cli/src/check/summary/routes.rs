@@ -9,7 +9,7 @@ use std::fmt;
 use weave_proto::PeerName;
 use weave_proto::local::status::{RouteStatus, Severity};
 use weave_proto::peer::check::PathProblem;
-use weave_status::routes::{failures, remedy};
+use weave_status::routes::{failures, is_confirmed, remedy};
 
 use super::advice::problem_name;
 use super::{Line, MAX_LINES, Summary};
@@ -75,7 +75,7 @@ impl Summary {
         faults.extend(state.problems.iter().map(|text| broken(text, "see `weave status` there".to_owned())));
         let failures = failures(state);
         let help = remedy(state, self.is_locked);
-        let Some(exit) = &state.active else {
+        let Some(exit) = state.active.as_ref().filter(|_| is_confirmed(state)) else {
             faults.push(broken(
                 if failures.is_empty() { "no exit node has answered yet" } else { &failures },
                 help,

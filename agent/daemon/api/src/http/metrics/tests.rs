@@ -65,12 +65,14 @@ weave_problems{kind="node_not_configured",severity="error"} 0.0
 weave_problems{kind="lost_containers",severity="error"} 0.0
 weave_problems{kind="no_path",severity="error"} 0.0
 weave_problems{kind="hidden_clients",severity="error"} 0.0
+weave_problems{kind="broken_route",severity="error"} 0.0
 weave_problems{kind="unreachable_peers",severity="warning"} 1.0
 weave_problems{kind="failed_connections",severity="warning"} 1.0
 weave_problems{kind="slow_path",severity="warning"} 0.0
 weave_problems{kind="packet_loss",severity="warning"} 0.0
 weave_problems{kind="few_addresses",severity="warning"} 0.0
 weave_problems{kind="dropped_packets",severity="warning"} 0.0
+weave_problems{kind="failed_exit_node",severity="warning"} 0.0
 weave_problems{kind="warning",severity="warning"} 0.0
 weave_warnings 0.0
 weave_build_info{version="0.2.0"} 1.0
