@@ -62,7 +62,7 @@ files! {
     ENFORCED_POLICIES: "network-policies.json", "the network policies", unsaved: Some(ProblemKind::UnsavedEnforcedPolicies);
     FOLDER_POLICIES: "policy-dir.json", "the last good network policies", unsaved: Some(ProblemKind::UnsavedPolicies);
     PEER_LABELS: "peer-labels.json", "the labels of other nodes' containers", unsaved: Some(ProblemKind::UnsavedLabels);
-    ROUTES: "routes.json", "the routes of the cluster", unsaved: Some(ProblemKind::UnsavedRoutes);
+    ROUTES: "routes.json", "the routes from Kubernetes", unsaved: Some(ProblemKind::UnsavedRoutes);
     RESOLUTIONS: "domain-addresses.jsonl", "the resolved addresses";
     DNS_NAMES: "dns-names.json", "the DNS names",
         damaged_name: Some("dns-names.damaged"),
