@@ -36,7 +36,10 @@ const PURE_CRATES: &[(&str, &[&str])] = &[
         ],
     ),
     ("weave-sleeve", &["aws-lc-rs", "bitflags", "etherparse", "thiserror", "weave-proto", "zeroize"]),
-    ("weave-sessions", &["thiserror", "tracing", "weave-proto", "weave-sleeve", "weave-topology", "zeroize"]),
+    (
+        "weave-sessions",
+        &["thiserror", "tracing", "weave-proto", "weave-router", "weave-sleeve", "weave-topology", "zeroize"],
+    ),
     (
         "weave-router",
         &["serde", "tracing", "weave-ipam", "weave-members", "weave-paths", "weave-proto", "weave-topology"],

@@ -277,8 +277,8 @@ fn sleeping_threads_hold_no_keys_of_a_closed_session() {
     assert!(crosses(&udp(&lab, Side::A), &udp(&lab, Side::B), b"the last packet"));
     for end in [&a, &b] {
         let table = end.engine.shared.table.load_full();
-        let sending = std::sync::Arc::downgrade(&table.peers[0].route.as_ref().unwrap().send_keys);
-        let receiving = std::sync::Arc::downgrade(&table.sessions[0].epochs[0]);
+        let sending = Arc::downgrade(&table.peers[0].route.as_ref().unwrap().send_keys);
+        let receiving = Arc::downgrade(&table.sessions[0].epochs[0]);
         drop(table);
         end.engine.close_session(1);
         until(
