@@ -130,7 +130,12 @@ fn exit_forwards_only_to_the_destinations_of_its_routes() {
         mesh.route_billing()?;
         wait_source(pod.ns(), PARTNER, hub1.address())?;
 
-        let refused = || hub1.drops("outside_range");
+        // The status has this counter only after up to ten seconds.
+        let refused = || {
+            let counter = hub1.ns()?.run("nft list counter inet weave outside_range")?;
+            let packets = counter.split_whitespace().skip_while(|word| *word != "packets").nth(1);
+            Ok(packets.context("the counter has no packets")?.parse()?)
+        };
         for server in [PRINTER, (Lan::NODE, PORT).into(), SocketAddr::new(GATEWAY.parse()?, PORT)] {
             Probe::tcp(pod.ns(), server).ensure_counted(refused)?;
         }

@@ -1,5 +1,6 @@
 //! Pods keep connecting to the partner while agents are killed, exit nodes lose power, firewalls are reloaded and routes
 //! change. `WEAVE_TEST_SEED` selects other faults.
+#![expect(clippy::print_stdout, reason = "a failure shows the faults before it")]
 
 use std::net::{SocketAddr, TcpStream, UdpSocket};
 use std::sync::Arc;

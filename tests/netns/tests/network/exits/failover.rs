@@ -1,4 +1,5 @@
 //! The next exit node takes over in time when one fails, and never when an agent restarts.
+#![expect(clippy::print_stdout, reason = "the times are of interest")]
 
 use std::time::Duration;
 
