@@ -22,6 +22,8 @@ const EPOCH: Duration = Duration::from_secs(120);
 const LATE_PACKETS: Duration = Duration::from_secs(12);
 /// The length of the IPv4, UDP and record headers.
 const HEADERS_LEN: usize = 20 + 8 + 16;
+/// The position of the receiver index.
+const INDEX_AT: usize = 20 + 8 + 4;
 /// The number of a block of 16 bytes in which the recorded packets have only zeros.
 const ZERO_BLOCK: usize = 8;
 const DIRECTIONS: [&[u8]; 2] = [b"initiator to responder", b"responder to initiator"];
@@ -44,8 +46,8 @@ impl Recording {
         let packets = until("both packets are captured", || capture.packets(), is_whole)?;
         let block = HEADERS_LEN + 16 * ZERO_BLOCK;
         Ok(Self {
-            indices: [0, 1].map(|at| packets[at][32..36].try_into().unwrap()),
-            keystream: [0, 1].map(|at| packets[at][block..block + 16].try_into().unwrap()),
+            indices: [0, 1].map(|packet| std::array::from_fn(|at| packets[packet][INDEX_AT + at])),
+            keystream: [0, 1].map(|packet| std::array::from_fn(|at| packets[packet][block + at])),
         })
     }
 
@@ -74,9 +76,10 @@ impl Recording {
 
     /// GCM's keystream is the encrypted nonce and a count, which starts at 2. So the test needs no nonce.
     fn is_key(&self, key: &[u8]) -> bool {
-        let key = DecryptingKey::ecb(UnboundCipherKey::new(&AES_128, key).unwrap()).unwrap();
         let mut blocks = self.keystream.concat();
-        key.decrypt(&mut blocks, DecryptionContext::None).unwrap();
+        let key = UnboundCipherKey::new(&AES_128, key).and_then(DecryptingKey::ecb);
+        let decrypted = key.and_then(|key| key.decrypt(&mut blocks, DecryptionContext::None).map(drop));
+        assert!(decrypted.is_ok(), "AES refuses a key of 16 bytes");
         blocks.chunks(16).any(|block| block[12..] == (ZERO_BLOCK as u32 + 2).to_be_bytes())
     }
 
