@@ -202,7 +202,7 @@ impl Overlay {
         let usage = peer.usage(id, now);
         let Some(path) = peer.paths.get_mut(&id) else { return };
 
-        let mut meter = peer.loss.as_mut().filter(|meter| meter.path == id);
+        let mut meter = peer.loss.as_mut().filter(|loss| loss.id == id).map(|loss| &mut loss.meter);
         if let Some(meter) = &mut meter {
             meter.on_reply(reply.nonce, path.health.shortest_round_trip, now);
         }

@@ -22,7 +22,6 @@ use std::time::{Duration, Instant};
 use weave_proto::local::status::LossStatus;
 
 use super::jitter;
-use super::peer::PathId;
 use super::schedule::{PROBE_LIFETIME, REPLY_TIMEOUT};
 
 /// How long a probe is part of the figure.
@@ -49,12 +48,12 @@ const EXTRA_PROBE_INTERVAL: Duration = Duration::from_millis(50);
 /// After an outage, extra probes continue for so long even if the loss is low. Otherwise they could all fall
 /// between outages that recur, and hide them.
 const OUTAGE_WATCH_TIME: Duration = Duration::from_secs(20);
-/// Extra probes stop so long after the last reply, because they would only measure an outage.
-const MAX_SILENCE: Duration = Duration::from_secs(1);
+/// Measuring stops so long after the last reply, because further probes would only measure an outage.
+pub(super) const MAX_SILENCE: Duration = Duration::from_secs(1);
 
 /// A reply that has waited in a queue takes at least this much longer than 1.5 times the path's shortest round
-/// trip. The factor allows for the jitter of mobile networks.
-const MIN_QUEUE_DELAY: Duration = Duration::from_millis(10);
+/// trip. Shorter delays also come from busy nodes and from mobile networks.
+const MIN_QUEUE_DELAY: Duration = Duration::from_millis(25);
 /// It also takes this much longer than the fastest reply of the last [`RECENT_PERIODS`]. A delay that does not
 /// vary comes from a longer route.
 const MIN_QUEUE_VARIATION: Duration = Duration::from_millis(5);
@@ -139,7 +138,6 @@ impl Period {
 /// Measures the loss on one path.
 #[derive(Debug)]
 pub(super) struct LossMeter {
-    pub(super) path: PathId,
     /// In the order in which they were sent.
     pending: VecDeque<PendingProbe>,
     /// Oldest first.
@@ -153,9 +151,8 @@ pub(super) struct LossMeter {
 }
 
 impl LossMeter {
-    pub(super) const fn new(path: PathId, now: Instant) -> Self {
+    pub(super) const fn new(now: Instant) -> Self {
         Self {
-            path,
             pending: VecDeque::new(),
             periods: VecDeque::new(),
             next_extra_probe: now,

@@ -102,6 +102,13 @@ pub(crate) struct PathState {
     pub(crate) pmtu: Pmtu,
 }
 
+/// The loss on one path. It is not part of [`PathState`], because heavy loss can interrupt the transport.
+#[derive(Debug)]
+pub(super) struct PathLoss {
+    pub(super) id: PathId,
+    pub(super) meter: LossMeter,
+}
+
 /// Why a path is selected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum SelectionBasis {
@@ -178,7 +185,7 @@ pub(crate) struct PeerState {
     pub(crate) selected: Option<SelectedPath>,
     pub(super) traffic: Traffic,
     /// Measures the path that carries traffic, or has recently carried it.
-    pub(super) loss: Option<Box<LossMeter>>,
+    pub(super) loss: Option<Box<PathLoss>>,
     /// The number of probed paths, as the budget knows it.
     pub(super) probed_paths: PathCounts,
     pub(super) quic_need: QuicNeed,
@@ -358,8 +365,9 @@ impl PeerState {
         if self.selected?.id != id || !(self.traffic.has_own(now) || relays_packets) {
             return None;
         }
-        self.loss.take_if(|meter| meter.path != id);
-        Some(self.loss.get_or_insert_with(|| Box::new(LossMeter::new(id, now))))
+        self.loss.take_if(|loss| loss.id != id);
+        let loss = self.loss.get_or_insert_with(|| Box::new(PathLoss { id, meter: LossMeter::new(now) }));
+        Some(&mut loss.meter)
     }
 
     pub(super) fn usage(&self, id: PathId, now: Instant) -> Usage {

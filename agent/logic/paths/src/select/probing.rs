@@ -8,7 +8,8 @@ use std::time::Instant;
 
 use weave_proto::PeerName;
 
-use super::health::SuspectPolicy;
+use super::health::{Health, SuspectPolicy};
+use super::loss::MAX_SILENCE;
 use super::peer::{PathId, PathState, PeerState};
 use super::pmtu::Usage;
 use super::schedule::ProbeRate;
@@ -51,8 +52,7 @@ impl Overlay {
             let usage = state.usage(id, now);
             let Some(path) = state.paths.get_mut(&id) else { continue };
 
-            // After a lost probe, sleeve sends the next one on two ports, so it is no fair sample of the loss.
-            let is_fair_sample = path.health.has_reply_since_last_probe();
+            let is_fair_sample = is_fair_sample(id, &path.health, now);
             let nonce = self.next_nonce;
             timers.push(self.probe_liveness(peer, path, LivenessProbes { rate, suspect, urgent }, now));
             let has_sent = self.next_nonce != nonce;
@@ -70,8 +70,8 @@ impl Overlay {
             }
             timers.extend(self.probe_loss(peer, state, id, now));
         }
-        state.loss.take_if(|meter| now >= meter.expires_at());
-        timers.extend(state.loss.as_ref().map(|meter| ProbeTimer::on_time(meter.expires_at())));
+        state.loss.take_if(|loss| now >= loss.meter.expires_at());
+        timers.extend(state.loss.as_ref().map(|loss| ProbeTimer::on_time(loss.meter.expires_at())));
 
         match timers.into_iter().reduce(ProbeTimer::earliest) {
             Some(timer) => self.timers.set(peer, timer),
@@ -157,4 +157,12 @@ impl Overlay {
         self.next_nonce = probe.nonce.wrapping_add(1);
         self.outputs.push_back(Output::Probe(probe));
     }
+}
+
+/// Returns whether a small probe that is sent now counts for the path's loss.
+///
+/// Without a reply since the last probe, `sleeve` sends on two ports, so that probe is less likely to be lost.
+fn is_fair_sample(path: PathId, health: &Health, now: Instant) -> bool {
+    let has_recent_reply = health.last_reply.is_some_and(|reply| now < reply + MAX_SILENCE);
+    health.has_reply_since_last_probe() || (has_recent_reply && path != PathId::SLEEVE)
 }

@@ -54,7 +54,7 @@ impl Overlay {
 
         let expected_relay = self.expected_relay(state);
         let selected_state = selected.and_then(|selected| state.paths.get(&selected.id));
-        let meter = state.loss.as_ref().filter(|meter| Some(meter.path) == selected_id);
+        let loss = state.loss.as_ref().filter(|loss| Some(loss.id) == selected_id);
         Some(PathReport {
             path: selected.map(|selected| expected_relay.unwrap_or(selected.path)),
             reason,
@@ -63,7 +63,7 @@ impl Overlay {
             is_measuring_mtu: selected_state.is_some_and(|path| path.pmtu.is_provisional()),
             blocked: blocked_methods(state, selected_id, &context),
             round_trip: selected_state.and_then(|path| path.health.round_trip),
-            loss: meter.and_then(|meter| meter.status(now)),
+            loss: loss.and_then(|loss| loss.meter.status(now)),
             encryption_required: context.encryption_required,
             rejected: rejected_paths(state, selected_id, &context, now),
         })
