@@ -14,9 +14,16 @@ use weave_netns::{Host, Pod, cni, command, eventually, probe, run_in_lab};
 
 const ALERT_DELAY: Duration = Duration::from_secs(1);
 const DEPLOY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy");
-/// Metrics that have no samples here, because the mesh has no network policies, outside machines, routes or problems.
-const WITHOUT_SAMPLES: [&str; 5] =
-    ["weave_route_", "weave_policy_", "weavenpc_", "weave_peer_outside", "weave_problem_causes"];
+/// Metrics that have no samples here, because the mesh has no network policies, outside machines, routes, problems or
+/// lasting traffic.
+const WITHOUT_SAMPLES: [&str; 6] = [
+    "weave_route_",
+    "weave_policy_",
+    "weavenpc_",
+    "weave_peer_outside",
+    "weave_problem_causes",
+    "weave_peer_packet_loss_ratio",
+];
 
 fn expect_series(prometheus: &Prometheus<'_>, expression: &str) -> Result<()> {
     let may_be_empty = WITHOUT_SAMPLES.iter().any(|start| expression.contains(start));
