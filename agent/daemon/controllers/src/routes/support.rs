@@ -12,7 +12,7 @@ use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::Router;
 use weave_status::StatusReceiver;
 
-use super::feed::RoutesReceiver;
+use super::feed::RouteFeed;
 
 /// The shortest time between two checks, each of which looks at all peers.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -50,12 +50,16 @@ pub(crate) fn describe(old: &[Nickname]) -> Option<String> {
 }
 
 /// Warns of such agents while the mesh has routes. Runs until the agent stops.
+///
+/// The task owns a `feed`, which keeps the channel open for all its readers. The task that follows the member list
+/// ends to request a restart, and a reader that failed at that moment would make the agent exit instead.
 pub async fn watch(
-    mut routes: RoutesReceiver,
+    feed: RouteFeed,
     event_loop: EventLoopHandle,
     mut status: StatusReceiver,
     notes: Notes,
 ) -> Result<()> {
+    let mut routes = feed.subscribe();
     loop {
         if routes.borrow_and_update().as_ref().is_none_or(|routes| routes.is_empty()) {
             notes.set(ProblemKind::UnsupportedRoutes, None);

@@ -11,8 +11,8 @@ use super::Wiring;
 impl Wiring {
     /// Starts the task that warns of agents without support for routes.
     pub(super) fn watch_route_support(&mut self) {
-        let routes = self.routes.subscribe();
-        let task = support::watch(routes, self.event_loop.clone(), self.status.clone(), self.notes.clone());
+        let feed = self.routes.clone();
+        let task = support::watch(feed, self.event_loop.clone(), self.status.clone(), self.notes.clone());
         self.spawn("the search for agents without routes", task);
     }
 }
