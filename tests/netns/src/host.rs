@@ -183,6 +183,11 @@ impl Host {
         self.folder.join("agent.log")
     }
 
+    /// Returns the device at the other end of the uplink, in the underlay's namespace.
+    pub fn underlay_port(&self) -> String {
+        format!("p{}", self.index)
+    }
+
     /// Creates the namespace and the uplink, and empties the run folder.
     pub fn power_on(&self) -> Result<()> {
         let mut namespace = lock(&self.namespace);
@@ -562,7 +567,7 @@ impl Host {
 
     /// Connects the node to the underlay's bridge. The kernel may still hold the port's name for a deleted namespace.
     fn add_uplink(&self, node: &Netns) -> Result<()> {
-        let (port, underlay, mtu) = (format!("p{}", self.index), &self.underlay, self.options.mtu);
+        let (port, underlay, mtu) = (self.underlay_port(), &self.underlay, self.options.mtu);
         eventually("the underlay's port is free", || {
             node.ip(&format!(
                 "link add {UPLINK} mtu {mtu} type veth peer name {port} mtu {mtu} netns {underlay}"

@@ -26,6 +26,7 @@ mod impaired_networks;
 mod ipv6;
 mod lab;
 mod large_encrypted;
+mod loss;
 mod masquerading;
 mod mesh;
 mod mtu;
