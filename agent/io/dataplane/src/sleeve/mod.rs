@@ -210,7 +210,10 @@ impl Engine {
 
     /// Sends packets for other networks to the exit nodes of their routes, and accepts the replies. Must precede
     /// [`Self::set_peers`].
-    pub fn follow_routes(&self, forwarding: tokio::sync::watch::Receiver<weave_routes::forwarding::Forwarding>) {
+    pub fn follow_routes(
+        &self,
+        forwarding: tokio::sync::watch::Receiver<weave_routes::forwarding::Forwarding>,
+    ) {
         self.shared.state().forwarding = Some(forwarding);
     }
 

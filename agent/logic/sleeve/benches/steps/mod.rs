@@ -76,13 +76,7 @@ impl PacketSink for Discard {
 
 fn session(role: Role, suite: Suite) -> Session {
     let one = NonZeroU8::MIN;
-    let config = SessionConfig {
-        role,
-        suite,
-        send_queues: one,
-        receive_queues: one,
-        remote_index: 1,
-    };
+    let config = SessionConfig { role, suite, send_queues: one, receive_queues: one, remote_index: 1 };
     Session::new(config, &[1; 32], Instant::now())
 }
 
