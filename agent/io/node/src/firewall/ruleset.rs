@@ -1,7 +1,8 @@
 //! The content of the tables `inet weave` and `bridge weave` as a value, and the changes from the observed
 //! content to the desired one.
 //!
-//! The *skeleton* is all of a table except the elements of its sets. If it differs, both tables are replaced.
+//! The *skeleton* is all of a table except the elements of its sets. If it differs, both tables are replaced,
+//! or just their rules if only the routes through other nodes cause that.
 //! Otherwise only elements are added and removed. `net::plan` puts the additions before its steps for devices
 //! and peers, and the removals last.
 
@@ -144,6 +145,26 @@ impl Ruleset {
     #[cfg(test)]
     pub(crate) fn as_observed(&self) -> ObservedRuleset {
         ObservedRuleset { objects: self.skeleton(), ..self.observed_elements() }
+    }
+
+    /// Returns a transaction that keeps the tables, and so the flow log's counters, if the mesh has got its first
+    /// route or lost its last one. `None` if the skeleton differs in anything else.
+    pub(crate) fn transaction_for_routes(&self, observed: &ObservedRuleset) -> Option<Vec<Vec<u8>>> {
+        let before = SkeletonInputs { has_routes: !self.inputs.has_routes, ..self.inputs.clone() };
+        let skeleton = Vec::from_iter(before.tables().iter().flat_map(Table::objects));
+        if difference(&skeleton, &observed.objects).is_some() {
+            return None;
+        }
+
+        let mut batch = Batch::new();
+        let [routed, _guard] = self.inputs.tables();
+        batch.replace_rules(&routed);
+        for (&set, found) in observed.sets.iter().filter(|(set, _)| self.sets.contains_key(set)) {
+            let wanted = BTreeSet::from_iter(self.encoded(set));
+            batch.remove_elements(set.id(), found.difference(&wanted));
+            batch.add_elements(set.id(), wanted.difference(found));
+        }
+        Some(batch.finish())
     }
 
     /// Returns the messages of the transaction that replaces both tables and all elements.

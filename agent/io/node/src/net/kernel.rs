@@ -225,6 +225,10 @@ impl Kernel {
 
     /// Replaces the nftables tables, and carries their counters over.
     fn replace_tables(&mut self, step: &Step, desired: &Ruleset) -> Result<(), KernelError> {
+        let observed = firewall::observe::observe(&self.netfilter)?;
+        if let Some(messages) = desired.transaction_for_routes(&observed) {
+            return self.netfilter.transaction(&messages).map_err(|error| step_error(step, error));
+        }
         let counters = self.counters()?;
         self.netfilter.transaction(&desired.transaction()).map_err(|error| step_error(step, error))?;
         self.earlier_counters = counters;
