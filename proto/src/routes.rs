@@ -13,6 +13,9 @@ use crate::{Cidr, CidrError, PeerName};
 /// The setting of a locked mesh that has its routes. A mesh without routes lacks it.
 pub const SETTING: &str = "routes";
 
+/// How the sources of a route without namespaces are written.
+pub const ALL: &str = "all";
+
 /// How [`Destination::Default`] is written.
 const DEFAULT: &str = "default";
 
@@ -32,13 +35,24 @@ pub struct Route {
     pub except: Vec<Cidr>,
 }
 
+impl Route {
+    /// Returns the namespaces with commas between them, or [`ALL`]. A namespace with that name is `namespace/all`.
+    pub fn sources(&self) -> String {
+        match self.from.as_slice() {
+            [] => ALL.to_owned(),
+            [name] if name == ALL => format!("namespace/{name}"),
+            names => names.join(","),
+        }
+    }
+}
+
 /// Writes what tells the route from the others, such as `default from billing`.
 impl fmt::Display for Route {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.from.is_empty() {
             write!(f, "{}", self.to)
         } else {
-            write!(f, "{} from {}", self.to, self.from.join(","))
+            write!(f, "{} from {}", self.to, self.sources())
         }
     }
 }

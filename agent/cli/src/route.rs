@@ -2,6 +2,7 @@
 
 mod effects;
 
+use std::collections::BTreeSet;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -9,16 +10,17 @@ use clap::{Args, Subcommand};
 use weave_os::text::trim;
 use weave_proto::Cidr;
 use weave_proto::local::members::{MembersAnswer, MembersRequest};
-use weave_proto::local::status::{ControlTrust, RouteStatus, Status};
-use weave_proto::routes::{Destination, ExitNode, Route};
+use weave_proto::local::status::{ControlTrust, ExitState, RouteStatus, Status};
+use weave_proto::routes::{ALL, Destination, ExitNode, Route};
+use weave_proto::text::abridged;
 use weave_routes::is_same;
 use weave_status::peers::{
     locked_membership, member_names, reachable_peers, resolve_member, split_lists, unique_labels,
 };
 use weave_status::render::Table;
-use weave_status::routes::{exit_names, failures, is_confirmed, namespaces, remedy};
+use weave_status::routes::{exit_names, failures, is_confirmed, remedy};
 
-use self::effects::{affected_containers, describe_addition, describe_removal};
+use self::effects::{MAX_NAMED, affected_containers, describe_addition, describe_removal};
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult};
 use super::members::{Details, Goal, Outcome, admin_status, ensure_standalone, report, wait_for_nodes};
@@ -113,6 +115,7 @@ fn parse_namespace(text: &str) -> Result<String, &'static str> {
     match trim(text) {
         // `--from "$UNSET"` in a script must not select all containers.
         "" => Err("name a namespace, or leave out --from for all containers"),
+        name if name.eq_ignore_ascii_case(ALL) => Err("leave out --from for all containers"),
         name => Ok(name.to_ascii_lowercase().replace('_', "-")),
     }
 }
@@ -137,7 +140,8 @@ fn add(agent: &AgentClient, args: &AddArgs, terminal: &mut Terminal<'_>) -> Comm
     let RouteSelection { to, mut from } = args.selection.clone();
     from.sort();
     from.dedup();
-    let route = Route { to, via: exit_nodes(&status, &args.via)?, from, except: args.except.clone() };
+    let except = Vec::from_iter(BTreeSet::from_iter(args.except.iter().copied()));
+    let route = Route { to, via: exit_nodes(&status, &args.via)?, from, except };
     let (before, after) = change(agent, MembersRequest::AddRoute { route: route.clone() })?;
 
     let containers = affected_containers(agent, &status, &route.from, terminal);
@@ -145,7 +149,11 @@ fn add(agent: &AgentClient, args: &AddArgs, terminal: &mut Terminal<'_>) -> Comm
         terminal.print_interim(&describe_addition(&route, &before, &containers));
     }
     let rollout = wait_for_nodes(agent, &status, Goal::Applied, ROLLOUT_TIMEOUT, terminal)?;
-    if let Some(state) = wait_for_exit(agent, &route)
+    let state = wait_for_exit(agent, &route);
+    if before == after {
+        terminal.print_notes(state.as_ref().and_then(way_back));
+    }
+    if let Some(state) = state
         && !is_confirmed(&state)
     {
         let reasons = failures(&state);
@@ -230,6 +238,30 @@ fn wait_for_exit(agent: &AgentClient, route: &Route) -> Option<RouteStatus> {
     }
 }
 
+/// Says how to return to the first exit node, if that works but this node uses another.
+fn way_back(state: &RouteStatus) -> Option<String> {
+    let active = &state.active.as_ref()?.node;
+    let first = &state.exits.first().filter(|exit| exit.state == ExitState::Ready)?.node;
+    (active != first).then(|| {
+        format!(
+            "this node keeps using {active} while it works. To return to {first}, add the route with only `--via {first}`, \
+             and then again with all its exit nodes"
+        )
+    })
+}
+
+/// Returns the problems of a route on one node, and the containers there that it cannot cover.
+fn remarks(state: &RouteStatus) -> Vec<String> {
+    let mut remarks = state.problems.clone();
+    if !state.unattached.is_empty() {
+        remarks.push(format!(
+            "the route does not apply to containers outside weave's networks, which keep using their own node's address: {}",
+            abridged(&state.unattached, MAX_NAMED)
+        ));
+    }
+    remarks
+}
+
 /// Returns what keeps a route from working on single nodes, such as a container with a second network.
 fn problems_of_nodes(agent: &AgentClient, route: &Route) -> Vec<String> {
     let ask = |status: Status| {
@@ -243,7 +275,7 @@ fn problems_of_nodes(agent: &AgentClient, route: &Route) -> Vec<String> {
     let mut notes = Vec::new();
     for (peer, node) in names {
         let states = routes.get(&peer).into_iter().flatten().filter(|state| is_same(&state.route, route));
-        notes.extend(states.flat_map(|state| &state.problems).map(|problem| format!("on {node}, {problem}")));
+        notes.extend(states.flat_map(remarks).map(|problem| format!("on {node}, {problem}")));
     }
     notes
 }
@@ -266,11 +298,11 @@ fn list(status: &Status, output: JsonArgs, terminal: &mut Terminal<'_>) -> Comma
     for state in routes {
         let route = &state.route;
         let active = state.active.as_ref().map_or("none", |exit| &exit.node);
-        let cells = [route.to.to_string(), namespaces(route), exit_names(route), active.to_owned()];
+        let cells = [route.to.to_string(), route.sources(), exit_names(route), active.to_owned()];
         let except = Vec::from_iter(route.except.iter().map(Cidr::to_string)).join(",");
         table.row(cells.into_iter().chain(has_exceptions.then_some(except)));
 
-        let faults = [failures(state)].into_iter().chain(state.problems.iter().cloned());
+        let faults = [failures(state)].into_iter().chain(remarks(state));
         notes.extend(
             faults.filter(|text| !text.is_empty()).map(|text| format!("the route to {route}: {text}")),
         );

@@ -9,21 +9,27 @@ use weave_routes::{covers, selects};
 
 /// The most routes that the summary of `weave status` names.
 const MAX_NAMED: usize = 4;
+const DNS_PORT: u16 = 53;
 
-/// Returns the route of a container in `namespace` to an address outside the mesh.
-pub fn route_for<'a>(routes: &'a [RouteStatus], namespace: &str, to: IpAddr) -> Option<&'a RouteStatus> {
+/// Returns the route of a container in `namespace` to an address outside the mesh. `port` is that of TCP or UDP.
+///
+/// Like the firewall, it exempts DNS queries to the node's resolvers from a default route.
+pub fn route_for<'a>(
+    routes: &'a [RouteStatus],
+    namespace: &str,
+    to: IpAddr,
+    port: Option<u16>,
+) -> Option<&'a RouteStatus> {
     // The status has the longest prefix first.
-    routes.iter().find(|status| selects(&status.route, namespace) && covers(&status.route, to))
+    let found =
+        routes.iter().find(|status| selects(&status.route, namespace) && covers(&status.route, to))?;
+    let is_exempt = port == Some(DNS_PORT) && found.resolvers.contains(&to);
+    (!is_exempt).then_some(found)
 }
 
 /// Returns the names of a route's exit nodes, such as `hub1, hub2`.
 pub fn exit_names(route: &Route) -> String {
     Vec::from_iter(route.via.iter().map(|exit| exit.node.as_str())).join(", ")
-}
-
-/// Returns the namespaces of a route with commas between them, or `all`.
-pub fn namespaces(route: &Route) -> String {
-    if route.from.is_empty() { "all".to_owned() } else { route.from.join(",") }
 }
 
 /// Returns whether the active exit node has confirmed that it serves the route. A new route uses its first exit

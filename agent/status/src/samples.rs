@@ -229,6 +229,9 @@ pub fn route(states: [ExitState; 2]) -> RouteStatus {
         active: states.iter().position(|state| *state == ExitState::Ready).map(|index| via[index].clone()),
         exits: exits.collect(),
         problems: Vec::new(),
+        resolvers: Vec::new(),
+        with_second_network: Vec::new(),
+        unattached: Vec::new(),
         route: Route {
             to: Destination::Default,
             via: via.into(),

@@ -5,7 +5,6 @@ use std::net::IpAddr;
 
 use serde::Serialize;
 use weave_policy::{Connection, DomainName, Endpoint, Verdict};
-use weave_proto::local::status::RouteStatus;
 use weave_settings::values::PortArg;
 use weave_status::render;
 
@@ -14,7 +13,7 @@ use super::ends::{End, Objects};
 use super::lookup::domain_name;
 use crate::error::{CommandError, CommandResult, Exit};
 use crate::family::Family;
-use crate::route_lookup;
+use crate::route_lookup::TakenRoute;
 use crate::terminal::{JsonArgs, Terminal};
 
 /// The question whether `from` may connect to `to`.
@@ -26,7 +25,7 @@ pub(super) struct Question<'a> {
     /// this name.
     pub(super) mesh_name: Option<&'a DomainName>,
     /// The route through another node that the connection takes.
-    pub(super) route: Option<&'a RouteStatus>,
+    pub(super) route: Option<&'a TakenRoute>,
 }
 
 /// Prints whether a connection is allowed, and the reasons. If pods of a workload differ, the pair with the
@@ -65,10 +64,16 @@ pub(super) fn answer(
 }
 
 /// Returns the line that follows an answer if the connection has a route, with the line break before it.
-pub(super) fn route_line(route: Option<&RouteStatus>) -> String {
-    route
-        .map(|route| format!("\n  exit:    {}", render::clean(&route_lookup::describe(route))))
-        .unwrap_or_default()
+pub(super) fn route_line(route: Option<&TakenRoute>) -> String {
+    let Some(route) = route else { return String::new() };
+    let text = if route.has_second_network {
+        format!("{}, so weave refuses the connections that take that way", route.describe_refusal())
+    } else if let Some(advice) = route.own_network_advice().filter(|_| route.may_be_own_network()) {
+        format!("{}; but {advice}", route.describe())
+    } else {
+        route.describe()
+    };
+    format!("\n  exit:    {}", render::clean(&text))
 }
 
 /// Returns the answer for IPv4, unless the question has an IPv6 address. If it names no address and IPv6 has
@@ -152,7 +157,7 @@ pub(super) struct AnswerDocument<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) ipv6: Option<VerdictDocument>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) route: Option<&'a RouteStatus>,
+    pub(super) route: Option<&'a TakenRoute>,
     pub(super) src: &'a str,
 }
 

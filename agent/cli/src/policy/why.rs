@@ -2,9 +2,8 @@
 
 use std::net::IpAddr;
 
-use weave_policy::{Connection, Decision, DomainName, Endpoint};
+use weave_policy::{Connection, Decision, DomainName, Endpoint, Protocol};
 use weave_proto::local::directory::DnsRequest;
-use weave_proto::local::status::RouteStatus;
 use weave_settings::values::{PortArg, plain_name};
 use weave_status::answers::policies::PolicyObjects;
 use weave_status::peers::is_node_address;
@@ -20,7 +19,7 @@ use crate::client::AgentClient;
 use crate::destination::Destination;
 use crate::error::{CommandError, CommandResult, Exit};
 use crate::resolver::Resolver;
-use crate::route_lookup::route_of;
+use crate::route_lookup::{TakenRoute, route_of};
 use crate::terminal::Terminal;
 
 /// Explains the decision about one connection.
@@ -165,7 +164,7 @@ impl<'a> Inquiry<'a> {
     }
 
     /// Returns the route through another node that the connection takes, if it leads to an outside host.
-    fn route(&self) -> CommandResult<Option<RouteStatus>> {
+    fn route(&self) -> CommandResult<Option<TakenRoute>> {
         if self.resolver.status.node.routes.is_empty() {
             return Ok(None);
         }
@@ -177,7 +176,8 @@ impl<'a> Inquiry<'a> {
                 return Ok(None);
             }
         }
-        Ok(route_of(self.resolver, &self.from, address)?)
+        let port = (self.port.protocol != Protocol::Sctp).then_some(self.port.number);
+        Ok(route_of(self.resolver, &self.from, address, port)?)
     }
 
     fn request_objects(&self) -> CommandResult<PolicyObjects> {
@@ -231,7 +231,7 @@ impl<'a> Inquiry<'a> {
         if allowed { Ok(()) } else { Err(CommandError::Printed(Exit::Failed)) }
     }
 
-    fn print_no_policies(&self, route: Option<&RouteStatus>, terminal: &mut Terminal<'_>) -> CommandResult {
+    fn print_no_policies(&self, route: Option<&TakenRoute>, terminal: &mut Terminal<'_>) -> CommandResult {
         let text = if self.args.output.json {
             serde_json::to_string(&AnswerDocument { route, ..self.unrestricted() })?
         } else {

@@ -16,7 +16,7 @@ use crate::members::AffectedContainer;
 use crate::terminal::Terminal;
 
 /// The most containers or nodes that a sentence names.
-const MAX_NAMED: usize = 10;
+pub(super) const MAX_NAMED: usize = 10;
 
 /// Returns the running containers of the namespaces `from`, or all if it is empty. The change is stored by now,
 /// so a failure is only a note, like a namespace without containers.
@@ -58,6 +58,11 @@ pub(super) fn affected_containers(
 /// Describes a new or replaced route. `before` are the routes without that change.
 pub(super) fn describe_addition(route: &Route, before: &[Route], containers: &[AffectedContainer]) -> String {
     let change = match before.iter().find(|old| is_same(old, route)) {
+        Some(old) if path(old) == path(route) => {
+            let replaced = route.via.iter().filter(|exit| !old.via.contains(exit)).map(|exit| &exit.node);
+            let names = abridged(replaced, MAX_NAMED);
+            format!("Changed the route to {route}: {}. It now uses the new node called {names}.", path(route))
+        }
         Some(old) => format!("Changed the route to {route}: {}. Before: {}.", path(route), path(old)),
         None => format!("Added the route to {route}: {}.", path(route)),
     };
@@ -148,6 +153,12 @@ mod tests {
 
     fn ways(removed: &Route, after: &[Route]) -> Vec<String> {
         describe_removal(removed.to, &removed.from, after, &[]).lines().skip(2).map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn namespace_called_all_differs_from_all_containers() {
+        assert_eq!(route("default", "hub", &[]).sources(), "all");
+        assert_eq!(route("default", "hub", &["all"]).to_string(), "default from namespace/all");
     }
 
     #[test]

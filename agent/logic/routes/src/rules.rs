@@ -64,8 +64,8 @@ pub enum RouteError {
     #[error("the exception {exception} must be a part of the destination {to}, and smaller than it")]
     Exception { to: Destination, exception: Cidr },
     #[error(
-        "the routes to {first} and to {second} would both apply to {containers}: give each its own namespaces, or \
-         list all exit nodes in one route"
+        "the routes to {first} and to {second} would both apply to {containers}: to extend a route, keep it and \
+         add a second one for only the new namespaces; for failover, list all exit nodes in one route"
     )]
     Ambiguous { first: String, second: String, containers: String },
     #[error("{0} is not a member of the mesh: `weave nodes` lists the members")]

@@ -78,7 +78,8 @@ pub fn own_networks(table: &[HostRoute]) -> BTreeSet<Cidr> {
     outermost
 }
 
-fn is_private(address: IpAddr) -> bool {
+/// Returns whether an address is of a range for private networks.
+pub fn is_private(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(address) => {
             let [first, second, ..] = address.octets();

@@ -1,5 +1,7 @@
 //! The part of the status document about routes through other nodes.
 
+use std::net::IpAddr;
+
 use serde::{Deserialize, Serialize};
 
 use crate::routes::{ExitNode, Route};
@@ -18,6 +20,15 @@ pub struct RouteStatus {
     /// What else keeps the route from working on this node, one sentence each with the fix.
     #[serde(default)]
     pub problems: Vec<String>,
+    /// The node's DNS servers. A default route leaves queries to them alone. Empty for other routes.
+    #[serde(default)]
+    pub resolvers: Vec<IpAddr>,
+    /// The addresses of the route's containers that have a second network, by which its destination is refused.
+    #[serde(default)]
+    pub with_second_network: Vec<IpAddr>,
+    /// Docker's containers in the route's namespaces that are in no network of weave, so that it does not apply to them.
+    #[serde(default)]
+    pub unattached: Vec<String>,
 }
 
 /// An exit node of a route, as this node sees it.

@@ -169,6 +169,11 @@ fn refused_and_repeated_commands_change_nothing() {
             ("route add 192.168.7.0/24 --via hbu", "hbu"),
             ("route add 192.168.7.1/24 --via hub", "did you mean 192.168.7.0/24"),
             ("route add 192.168.7.0/24 --via hub --from=", "leave out --from"),
+            ("route add 192.168.7.0/24 --via hub --from all", "leave out --from"),
+            (
+                "route add default --via hub --from my-shop,blog",
+                "add a second one for only the new namespaces",
+            ),
             ("route remove default", "--from my-shop"),
             ("set routes=", "the settings of a mesh are"),
             ("unlock --yes", "must stay locked"),
@@ -214,8 +219,92 @@ fn revoked_exit_node_breaks_the_route_and_its_namesake_gets_no_role() {
         admin.ensure_fails(&["check"], "a route does not work")?;
         admin.ensure_fails(&words(&format!("trace api {}", partner.address)), "at the step \"exit\"")?;
 
-        admin.weave(&add)?;
+        wait_output(&admin, "route list", "to use a new node with its name, add the route again")?;
+        let changed = admin.weave(&add)?;
+        ensure!(changed.contains("It now uses the new node called hub."), "{changed}");
         partner.ensure_sees(api.ns(), &namesake)
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn commands_know_what_a_default_route_leaves_out() {
+    run_in_lab(|lab| {
+        let resolv_conf = lab.scratch().join("resolv.conf");
+        fs::write(&resolv_conf, format!("nameserver {OUTSIDE}\n"))?;
+        let [admin, hub] =
+            lab.locked_mesh(["admin", "hub"], &[&format!("--resolv-conf={}", resolv_conf.display())])?;
+        let partner = Partner::start(lab)?;
+        let dns = SocketAddr::new(partner.address.ip(), 53);
+        let _resolver = Server::start_at(lab.underlay(), "resolver", dns)?;
+        let api = container(&admin, "billing", "api")?;
+        admin.weave(&words("route add default --via hub --from billing"))?;
+        partner.ensure_sees(api.ns(), &hub)?;
+
+        ensure!(probe::ask_tcp(api.ns(), dns)?.client.ip() == IpAddr::from(admin.address()));
+        wait_output(&admin, &format!("flows --port {PARTNER_PORT}"), "via hub")?;
+        wait_output(&admin, "flows --port 53", OUTSIDE)?;
+        // The hub has other resolvers, so it must use those of the container's node.
+        for (host, line) in [
+            (&admin, "flows --port 53".to_owned()),
+            (&admin, format!("trace billing/api {dns}")),
+            (&hub, format!("policy why billing/api {dns}")),
+        ] {
+            let printed = host.weave(&words(&line))?;
+            ensure!(!printed.contains("via hub") && !printed.contains("exit node"), "{line}: {printed}");
+        }
+
+        hub.ns()?
+            .ip_batch("link add lan up type veth peer name far\naddress add 192.168.7.1/24 dev lan\n")?;
+        for command in ["trace", "policy why"] {
+            let line = format!("{command} billing/api 192.168.7.50:80");
+            wait_output(&admin, &line, "add a separate route to that network via hub")?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn first_and_last_route_keep_the_counters_of_the_flow_log() {
+    run_in_lab(|lab| {
+        let [admin, hub] = lab.locked_mesh(["admin", "hub"], &[])?;
+        let partner = Partner::start(lab)?;
+        let api = container(&admin, "billing", "api")?;
+        partner.ensure_sees(container(&hub, "shop", "web")?.ns(), &hub)?;
+        wait_output(&admin, "flows", "shop/web")?;
+
+        for (change, exit) in [("add default --via hub", &hub), ("remove default", &admin)] {
+            admin.weave(&words(&format!("route {change} --from billing")))?;
+            partner.ensure_sees(api.ns(), exit)?;
+            let flows = admin.try_weave(&["flows"])?.output();
+            ensure!(flows.contains("shop/web") && !flows.contains("incomplete"), "{change}: {flows}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn repeated_add_says_how_to_return_to_the_first_exit_node() {
+    run_in_lab(|lab| {
+        let [admin, hub1, hub2] = lab.locked_mesh(["admin", "hub1", "hub2"], &[])?;
+        let partner = Partner::start(lab)?;
+        let api = container(&admin, "billing", "api")?;
+        let add = "route add default --via hub1,hub2";
+        admin.weave(&words(add))?;
+        hub1.stop_agent()?;
+        eventually("hub2 takes over", || {
+            ensure!(run_json(&admin, "route list")?[0]["active"]["node"] == "hub2");
+            Ok(())
+        })?;
+        hub1.resume()?;
+        wait_output(&admin, add, "To return to hub1, add the route with only `--via hub1`")?;
+        partner.ensure_sees(api.ns(), &hub2)?;
+
+        admin.weave(&words("route add default --via hub1"))?;
+        admin.weave(&words(add))?;
+        partner.ensure_sees(api.ns(), &hub1)
     });
 }
 

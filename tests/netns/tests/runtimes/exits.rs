@@ -52,6 +52,20 @@ fn docker_container_never_goes_around_its_route() {
         probe::ask_tcp(lab.underlay(), (a.address(), 8080).into())?;
         witness.ensure_only(&[&hub])?;
 
+        let partner = PARTNER.to_string();
+        a.ensure_fails(&["trace", "web", &partner], "so weave refuses the connection")?;
+        for (name, is_refused) in [("web", true), ("worker", false)] {
+            let why = a.weave(&["policy", "why", name, &partner])?;
+            ensure!(why.contains("weave refuses") == is_refused, "{why}");
+        }
+        let outside = RUN.replace("--network weave", "--label com.docker.compose.service=plain");
+        docker.run(&format!("{outside} -d --name plain {BILLING} {IMAGE}"))?;
+        eventually("the command names the container outside weave", || {
+            let added = a.try_weave(&["route", "add", "default", "--via=hub", "--from=billing"])?.output();
+            ensure!(added.contains("their own node's address: plain"), "{added}");
+            Ok(())
+        })?;
+
         docker.run(&format!("{RUN} -d --name proxy -p 8082:{PORT} {IMAGE}"))?;
         let proxy = docker.ns("proxy")?;
         wait_source(&proxy, PARTNER, a.address())?;

@@ -203,7 +203,11 @@ fn parse(text: &str) -> Result<Query, Failure> {
 /// Returns the part of a status that every member may read, and that `weave trace` needs. Problems and
 /// counters name containers and their destinations.
 fn only_paths(status: Status, denial: &Failure) -> Status {
-    let routes = status.node.routes.into_iter().map(|route| RouteStatus { problems: Vec::new(), ..route });
+    let routes = status.node.routes.into_iter().map(|route| RouteStatus {
+        problems: Vec::new(),
+        unattached: Vec::new(),
+        ..route
+    });
     Status {
         node: NodeStatus { routes: routes.collect(), ..NodeStatus::default() },
         version: status.version,

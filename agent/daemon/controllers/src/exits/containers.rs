@@ -113,6 +113,16 @@ impl Containers {
         }
     }
 
+    /// Returns the addresses of the containers whose other interfaces are refused the route's destination.
+    pub(super) fn with_second_network(&self, route: &Route, hop: NextHop) -> Vec<IpAddr> {
+        let is_refused = |container: &&Container| {
+            hop != NextHop::Local
+                && selects(route, container.namespace.as_deref().unwrap_or_default())
+                && container.other_interfaces.iter().any(|interface| interface.mac.is_some())
+        };
+        self.0.values().filter(is_refused).map(|container| container.address).collect()
+    }
+
     /// Returns why containers cannot use a route.
     pub(super) fn problems(&self, route: &Route, hop: NextHop) -> Vec<String> {
         let mut problems = Vec::new();

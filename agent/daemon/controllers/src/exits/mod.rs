@@ -291,12 +291,23 @@ impl ExitController {
             NextHop::Local => Some(self.me),
             NextHop::Refused => None,
         };
+        let is_in_kubernetes = self.identities.is_in_kubernetes();
         let mut problems = state.containers.problems(route, hop);
         problems.extend(state.errors.iter().cloned());
+        let resolvers = state.resolvers.iter().filter(|_| route.to == Destination::Default);
+        let mut unattached = self.identities.unattached();
+        unattached.retain(|container| hop != NextHop::Local && route.from.contains(&container.namespace));
         RouteStatus {
+            resolvers: resolvers.copied().collect(),
+            with_second_network: state.containers.with_second_network(route, hop),
+            unattached: unattached.into_iter().map(|container| container.name).collect(),
             route: route.clone(),
             active: route.via.iter().find(|exit| active.is_some() && exit.peer == active).cloned(),
-            exits: route.via.iter().map(|exit| exit_status(&state.failover, exit, route.to)).collect(),
+            exits: route
+                .via
+                .iter()
+                .map(|exit| exit_status(&state.failover, exit, route.to, is_in_kubernetes))
+                .collect(),
             problems,
         }
     }
@@ -310,9 +321,12 @@ impl State {
     }
 }
 
-fn exit_status(failover: &Failover, exit: &ExitNode, to: Destination) -> ExitStatus {
+fn exit_status(failover: &Failover, exit: &ExitNode, to: Destination, is_in_kubernetes: bool) -> ExitStatus {
     let state = exit.peer.map_or(ExitState::Missing, |exit| failover.state(Probe { exit, to }));
     let reason = match (state, to) {
+        (ExitState::Missing, _) if !is_in_kubernetes => Some(
+            "it was revoked or has left; to use a new node with its name, add the route again".to_owned(),
+        ),
         (ExitState::Unreachable, _) => Some("it does not answer pings through the overlay".to_owned()),
         (ExitState::NotServing, Destination::Default) => {
             Some("it has no working default route, or has not applied this route".to_owned())

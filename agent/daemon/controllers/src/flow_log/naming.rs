@@ -13,7 +13,7 @@ use futures_util::stream::{self, StreamExt};
 use tokio::time::sleep;
 use weave_event_loop::EventLoopHandle;
 use weave_flow_log::{
-    Departure, End, FlowKey, Naming, Observation, RemoteHolders, Sighting, SightingKey, Workload,
+    Departure, End, FlowKey, Naming, Observation, Protocol, RemoteHolders, Sighting, SightingKey, Workload,
 };
 use weave_node::net::own;
 use weave_node::policy::{PolicyHandle, denied_by};
@@ -319,7 +319,11 @@ impl Namer {
         let mut destination_end = end(destination)?;
         let source_end = self.with_gateway(end(source)?, destination, network.snapshot);
         if let End::Outside { address, .. } = *destination_end {
-            let exit = if sighting.key.is_denied { None } else { self.exit_node(&source_end, address) };
+            let exit = if sighting.key.is_denied {
+                None
+            } else {
+                self.exit_node(&source_end, address, sighting.key)
+            };
             destination_end =
                 Arc::new(End::behind_exit(address, domains.iter().map(ToString::to_string), exit));
         }
@@ -332,11 +336,13 @@ impl Namer {
 
     /// Returns the exit node that now carries the connections of a container to an outside host. The kernel's
     /// counters do not record it, so connections just before a failover can get the name of the next one.
-    fn exit_node(&self, source: &End, destination: IpAddr) -> Option<String> {
+    fn exit_node(&self, source: &End, destination: IpAddr, key: SightingKey) -> Option<String> {
         let (End::Workload(_) | End::Container { .. }) = source else { return None };
         let status = self.status.borrow();
         // Only the routes of all containers select an unknown namespace.
-        let route = route_for(&status.node.routes, source.namespace().unwrap_or_default(), destination)?;
+        let namespace = source.namespace().unwrap_or_default();
+        let port = matches!(key.protocol, Protocol::Tcp | Protocol::Udp).then_some(key.port);
+        let route = route_for(&status.node.routes, namespace, destination, port)?;
         Some(route.active.as_ref()?.node.clone())
     }
 

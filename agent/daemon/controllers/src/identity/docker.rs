@@ -173,7 +173,10 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
     fn needs_update_after(&self, action: EventAction) -> bool {
         match action {
             EventAction::Start | EventAction::Rename | EventAction::HealthStatus => true,
-            EventAction::Die => CONTAINER_WARNINGS.into_iter().any(|kind| self.notes.has(kind)),
+            EventAction::Die => {
+                CONTAINER_WARNINGS.into_iter().any(|kind| self.notes.has(kind))
+                    || !self.identities.unattached.borrow().is_empty()
+            }
             EventAction::Other => false,
         }
     }
@@ -231,6 +234,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
 
     /// Ends the warnings that only containers in weave can cause.
     fn forget_containers(&self) {
+        self.identities.unattached.send_replace(BTreeMap::new());
         self.notes.set(ProblemKind::DockerSharedNetwork, None);
         self.notes.set(ProblemKind::MixedProjects, None);
     }

@@ -40,10 +40,33 @@ pub struct Identities {
     pub(super) published_ports: watch::Sender<BTreeMap<String, BTreeSet<PublishedPort>>>,
     /// The namespaces that have a network policy.
     pub(crate) policy_namespaces: watch::Sender<BTreeSet<String>>,
+    /// Docker's containers of Compose projects that are in no network of weave, by ID.
+    pub(super) unattached: watch::Sender<BTreeMap<String, UnattachedContainer>>,
     own_pods: watch::Sender<OwnPods>,
 }
 
+/// A container that has an address, but none of weave.
+#[derive(Debug, Clone)]
+pub(crate) struct UnattachedContainer {
+    pub(crate) namespace: String,
+    pub(crate) name: String,
+}
+
 impl Identities {
+    /// Returns Docker's containers of Compose projects that are in no network of weave.
+    pub(crate) fn unattached(&self) -> Vec<UnattachedContainer> {
+        // Docker is not watched without an attached container, so the list may be outdated.
+        if self.local.borrow().is_empty() {
+            return Vec::new();
+        }
+        let mut containers = self.unattached.borrow().clone();
+        // Docker has no event for `weave attach`.
+        for key in self.local.borrow().keys() {
+            containers.remove(key.container.as_str());
+        }
+        containers.into_values().collect()
+    }
+
     pub fn new(is_in_kubernetes: bool) -> Self {
         let mut table = IdentityTable::default();
         // In Kubernetes, no task fills the table, so its readers must not wait.
@@ -57,6 +80,7 @@ impl Identities {
             confined: watch::Sender::default(),
             published_ports: watch::Sender::default(),
             policy_namespaces: watch::Sender::default(),
+            unattached: watch::Sender::default(),
             own_pods: watch::Sender::default(),
         }
     }

@@ -3,7 +3,6 @@
 use std::fmt;
 
 use weave_proto::local::status::{ExitState, RouteStatus};
-use weave_status::routes::namespaces;
 
 use super::{Writer, flag, table};
 
@@ -12,7 +11,7 @@ impl Writer<'_> {
         if routes.is_empty() {
             return Ok(());
         }
-        let labels = routes.iter().map(|status| (status.route.to.to_string(), namespaces(&status.route)));
+        let labels = routes.iter().map(|status| (status.route.to.to_string(), status.route.sources()));
         let labels = Vec::from_iter(labels);
 
         let mut up = Vec::new();

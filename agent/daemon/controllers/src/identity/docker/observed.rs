@@ -12,7 +12,8 @@ use crate::identity::api::{ContainerDetails, ListedContainer};
 use crate::identity::compose;
 use crate::identity::differences::{self, ContainerNetworks};
 use crate::identity::local_answers::{self, ResolverClient, ResolverOptions};
-use crate::identity::registry::Identities;
+use crate::identity::registry::{Identities, UnattachedContainer};
+use crate::identity::rules::named_namespace;
 
 #[derive(Default)]
 pub(super) struct ObservedContainers {
@@ -38,6 +39,7 @@ impl ObservedContainers {
         has_dns: bool,
     ) {
         let mut earlier = std::mem::take(self);
+        let mut unattached = BTreeMap::new();
         for listed in list {
             let Some(id) = listed.id.as_deref() else { continue };
             let mut networks = ContainerNetworks::from_docker(listed);
@@ -50,6 +52,11 @@ impl ObservedContainers {
                     None => differences::unreachable_dns_warning(&details_or_empty(engine, id).await),
                 };
                 self.dns_warnings.insert(id.to_owned(), networks.dns_warning.clone());
+                if let Some(namespace) = named_namespace(&listed.labels) {
+                    let name =
+                        listed.names.first().map_or(id, |name| name.trim_start_matches('/')).to_owned();
+                    unattached.insert(id.to_owned(), UnattachedContainer { namespace, name });
+                }
             }
 
             if let Some(address) = listed.network_settings.weave_addresses().next() {
@@ -74,6 +81,7 @@ impl ObservedContainers {
             }
             self.networks.push(networks);
         }
+        identities.unattached.send_replace(unattached);
     }
 
     /// Returns whether a container outside weave has a warning. It ends if that container is attached.
