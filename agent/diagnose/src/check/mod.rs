@@ -5,7 +5,7 @@
 //!
 //! ```text
 //!   weave check ── Query::Check ──> this module, for each peer:
-//!                                     ping ──────────────> a series of small packets (loss), then full-size ones
+//!                                     ping ──────────────> a series of small packets, then one of large ones
 //!                                     Query::Probe ──────> the peer opens a port for one connection (listener)
 //!                                     connection ────────> sends data, which the peer returns
 //!                                     wire <────────────── looks for readable test packets on the node's network devices
@@ -54,7 +54,7 @@ use weave_status::{StatusReceiver, complete_status};
 use self::connection::ProbeToken;
 use self::firewall::FirewallTest;
 use self::listener::{OpenPort, ProbePorts};
-use self::loss::{LossSample, MAX_SECOND_SERIES};
+use self::loss::{MAX_SECOND_SERIES, PathLoss};
 use self::outcome::{Connection, Outcome, Pings};
 use self::ping::TestPacket;
 use self::source::Source;
@@ -296,7 +296,7 @@ async fn confirm_loss(source: &Source, targets: &[Target], outcomes: &mut [Outco
     let mut suspects = Vec::new();
     for (number, (target, outcome)) in targets.iter().zip(outcomes).enumerate() {
         if let Some(address) = target.address
-            && let Some(sample) = outcome.loss_mut().filter(|sample| sample.lost > 0)
+            && let Some(sample) = outcome.loss_mut().filter(|sample| sample.has_lost_pings())
         {
             suspects.push((number, address, sample));
         }
@@ -305,17 +305,12 @@ async fn confirm_loss(source: &Source, targets: &[Target], outcomes: &mut [Outco
     let further = suspects.split_off(suspects.len().min(MAX_SECOND_SERIES));
 
     let measurements = suspects.into_iter().map(|(number, address, sample)| async move {
-        match source.measure_loss_again(address, number).await {
-            Ok(second) if second.pings > 0 => *sample = second,
-            // Without any reply, the first series is the only evidence.
-            Ok(_) => {}
-            Err(error) => tracing::debug!(%error, %address, "cannot measure the loss again"),
-        }
+        source.measure_loss_again(address, number, sample).await;
         sample.is_lossy()
     });
     if join_all(measurements).await.contains(&false) {
         for (_, _, sample) in further {
-            *sample = LossSample::default();
+            *sample = PathLoss::default();
         }
     }
 }

@@ -12,7 +12,7 @@ use weave_proto::peer::check::{Finding, LimitedPath, PathProblem};
 use weave_status::problems::methods;
 
 use super::Target;
-use super::loss::LossSample;
+use super::loss::PathLoss;
 
 /// A path may carry this many bytes less than the MTU without a finding. The largest packets of `fastdp` and
 /// `sleeve` differ, and the search for the largest packet is inexact.
@@ -30,8 +30,7 @@ pub(super) enum Outcome {
     Failed(String),
     Tested {
         pings: Pings,
-        /// The series of small pings.
-        loss: LossSample,
+        loss: PathLoss,
         /// The size of the large ping: the largest packet that the path should carry.
         size: u32,
         connection: Connection,
@@ -41,8 +40,8 @@ pub(super) enum Outcome {
 }
 
 impl Outcome {
-    /// Returns the series of pings, if the test has sent one.
-    pub(super) const fn loss_mut(&mut self) -> Option<&mut LossSample> {
+    /// Returns the samples of loss, if the test has sent pings.
+    pub(super) const fn loss_mut(&mut self) -> Option<&mut PathLoss> {
         if let Self::Tested { loss, .. } = self { Some(loss) } else { None }
     }
 
@@ -57,7 +56,7 @@ impl Outcome {
 pub(super) enum Pings {
     AllLost,
     LargeLost,
-    /// Small pings are answered, and nothing shows that large ones fare worse.
+    /// Small pings are answered, and nothing shows that all large ones are lost.
     Answered,
 }
 
@@ -121,9 +120,7 @@ pub(super) fn evaluate(names: &Names, target: &Target, mtu: u32, outcome: &Outco
                 findings.push(finding(target, PathProblem::LargePacketsLost, reason));
             }
             if loss.is_lossy() {
-                let LossSample { pings, lost } = loss;
-                let reason = format!("{} % of the pings are lost ({lost} of {pings})", loss.percent());
-                findings.push(finding(target, PathProblem::PacketLoss, reason));
+                findings.push(finding(target, PathProblem::PacketLoss, loss.describe()));
                 return findings;
             }
             findings.extend(connection_finding(target, connection, *pings));

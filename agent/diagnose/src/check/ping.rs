@@ -28,7 +28,7 @@ use weave_kernel::sys;
 use weave_nftables::flow_counters::TEST_TTL;
 use weave_os::random::random_bytes;
 
-use super::loss::{LossSample, Series};
+use super::loss::{LossSample, Series, SeriesPlan};
 use super::schedule::REPLY_TIMEOUT;
 
 /// Size of a small test packet in bytes.
@@ -155,21 +155,21 @@ impl Pinger {
         false
     }
 
-    /// Sends small pings until the sample has `count` of them, or for `timeout`.
+    /// Sends one series of pings.
     pub(super) async fn measure_loss(
         &self,
         packet: &TestPacket,
         number: usize,
-        count: u16,
-        timeout: Duration,
+        plan: SeriesPlan,
     ) -> LossSample {
-        let payload = packet.payload(number, SMALL, self.version.headers_len());
+        let SeriesPlan { size, count, timeout, pace } = plan;
+        let payload = packet.payload(number, size, self.version.headers_len());
         let deadline = Instant::now() + timeout;
         let mut series = Series::default();
         while series.sample().pings < count.into() && Instant::now() < deadline {
             self.send(packet, series.next_ping(), &payload);
             let sent = Instant::now();
-            while let Some(reply) = self.next_reply(packet, &[&payload], sent + series.interval()).await {
+            while let Some(reply) = self.next_reply(packet, &[&payload], sent + series.interval(pace)).await {
                 series.handle_reply(reply.sequence);
             }
         }

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use weave_proto::PeerName;
 
-/// Time between the starts of two tests. A test of a healthy path sends about a hundred small pings, and
-/// 32 KiB of data in each direction.
+/// Time between the starts of two tests. A test of a healthy path sends about a hundred small pings, forty large
+/// ones, and 32 KiB of data in each direction.
 pub(super) const INTERVAL: Duration = Duration::from_millis(50);
 
 /// The longest time until a peer has opened a port.

@@ -6,10 +6,9 @@ use std::net::Ipv4Addr;
 use weave_proto::Ipv6Range;
 use weave_proto::ipv6::IPV6_MIN_MTU;
 
-use super::loss::{FIRST_SERIES, LossSample, SECOND_SERIES};
+use super::loss::{LARGE_PINGS, LossSample, MAX_LARGE_SIZE, PathLoss, SMALL_PINGS, SeriesPlan};
 use super::outcome::Pings;
 use super::ping::{self, Pinger, TestPacket};
-use super::schedule::{REPLY_TIMEOUT, SECOND_SERIES_TIMEOUT};
 
 /// What all tests of a check have in common.
 #[derive(Debug)]
@@ -30,10 +29,16 @@ impl Source {
         self.mtu.unwrap_or(ping::SMALL)
     }
 
-    /// Sends a series of `count` small pings, and if any is answered, pings of `size` bytes. `number` identifies
+    /// Sends a series of small pings, and if any is answered, pings of `size` bytes. `number` identifies
     /// the test in all of them.
-    async fn ping(&self, pinger: &Pinger, count: u16, number: usize, size: u32) -> (Pings, LossSample) {
-        let sample = pinger.measure_loss(&self.packet, number, count, REPLY_TIMEOUT).await;
+    async fn ping(
+        &self,
+        pinger: &Pinger,
+        small: SeriesPlan,
+        number: usize,
+        size: u32,
+    ) -> (Pings, LossSample) {
+        let sample = pinger.measure_loss(&self.packet, number, small).await;
         let pings = if sample.pings == 0 {
             Pings::AllLost
         } else if pinger.loses_large_packets(&self.packet, number, size).await {
@@ -44,20 +49,53 @@ impl Source {
         (pings, sample)
     }
 
-    /// Pings another node by IPv4. Also returns the result of the first series.
+    /// Pings another node by IPv4. Also returns the results of the first series.
     pub(super) async fn ping_ipv4(
         &self,
         to: Ipv4Addr,
         number: usize,
         size: u32,
-    ) -> io::Result<(Pings, LossSample)> {
-        Ok(self.ping(&Pinger::open(self.address, to)?, FIRST_SERIES, number, size).await)
+    ) -> io::Result<(Pings, PathLoss)> {
+        let pinger = Pinger::open(self.address, to)?;
+        let (pings, small) = self.ping(&pinger, SMALL_PINGS.first(ping::SMALL), number, size).await;
+        let large_size = size.min(MAX_LARGE_SIZE);
+        let large = if pings == Pings::Answered && large_size > ping::SMALL {
+            pinger.measure_loss(&self.packet, number, LARGE_PINGS.first(large_size)).await
+        } else {
+            LossSample::default()
+        };
+        Ok((pings, PathLoss { small, large, large_size }))
     }
 
-    /// Sends the second series of pings to a node.
-    pub(super) async fn measure_loss_again(&self, to: Ipv4Addr, number: usize) -> io::Result<LossSample> {
-        let pinger = Pinger::open(self.address, to)?;
-        Ok(pinger.measure_loss(&self.packet, number, SECOND_SERIES, SECOND_SERIES_TIMEOUT).await)
+    /// Sends a second series of each size that has lost a ping, and replaces its sample.
+    pub(super) async fn measure_loss_again(&self, to: Ipv4Addr, number: usize, loss: &mut PathLoss) {
+        (loss.small, loss.large) = tokio::join!(
+            self.second_series(to, number, SMALL_PINGS.second(ping::SMALL), loss.small),
+            self.second_series(to, number, LARGE_PINGS.second(loss.large_size), loss.large)
+        );
+    }
+
+    /// Returns the sample that replaces `first`.
+    async fn second_series(
+        &self,
+        to: Ipv4Addr,
+        number: usize,
+        plan: SeriesPlan,
+        first: LossSample,
+    ) -> LossSample {
+        if first.lost == 0 {
+            return first;
+        }
+        let pinger = match Pinger::open(self.address, to) {
+            Ok(pinger) => pinger,
+            Err(error) => {
+                tracing::debug!(%error, %to, "cannot measure the loss again");
+                return first;
+            }
+        };
+        let second = pinger.measure_loss(&self.packet, number, plan).await;
+        // Without any reply, the first series is the only evidence.
+        if second.pings > 0 { second } else { first }
     }
 
     /// Pings the IPv6 address that corresponds to `to`, and describes a failure for the operator. The text
@@ -76,7 +114,8 @@ impl Source {
             Err(error) => return Some(format!("cannot send: {error}")),
         };
         // Both families take the same tunnel, so the IPv4 pings measure its loss.
-        match self.ping(&pinger, 1, number, size).await.0 {
+        let single = SeriesPlan { count: 1, ..SMALL_PINGS.first(ping::SMALL) };
+        match self.ping(&pinger, single, number, size).await.0 {
             Pings::Answered => None,
             Pings::LargeLost => Some(format!("packets of {size} bytes are lost, smaller ones arrive")),
             Pings::AllLost => Some(format!("no reply in {range}, although IPv4 works")),

@@ -6,6 +6,7 @@ use weave_proto::names::USUAL;
 use weave_status::samples::{peer, sample};
 
 use super::*;
+use crate::check::loss::LossSample;
 use crate::check::outcome::ConnectionError;
 use crate::check::ping::Pinger;
 
@@ -62,7 +63,7 @@ fn target_by(name: MethodName, silent: &[&str]) -> Target {
 fn tested(size: u32, mtu: u32, result: Result<(), ConnectionError>) -> Outcome {
     Outcome::Tested {
         pings: Pings::Answered,
-        loss: LossSample::default(),
+        loss: PathLoss::default(),
         size,
         connection: Connection::Tried { mtu: Some(mtu), result },
         ipv6_loss: None,
@@ -78,7 +79,7 @@ fn each_result_has_its_problem() {
     let refused = Err(ConnectionError::NotConnected("refused".to_owned()));
     let stalled = Err(ConnectionError::NoData("late".to_owned()));
     let not_tried = || Connection::NotTried("too old".to_owned());
-    let loss = LossSample::default();
+    let loss = PathLoss::default();
     let outcome =
         |pings, connection| Outcome::Tested { pings, loss, size: 1450, connection, ipv6_loss: None };
 
@@ -106,15 +107,39 @@ fn each_result_has_its_problem() {
 fn packet_loss_is_not_taken_for_a_firewall_or_an_mtu() {
     let target = target_by(MethodName::Sleeve, &["fastdp"]);
     let mut outcome = tested(1100, 1450, Err(ConnectionError::NotConnected("no answer".to_owned())));
-    *outcome.loss_mut().unwrap() = LossSample { pings: 300, lost: 59 };
+    outcome.loss_mut().unwrap().small = LossSample { pings: 300, lost: 59 };
     let loss = outcome::finding(&target, PathProblem::PacketLoss, "20 % of the pings are lost (59 of 300)");
     assert_eq!(outcome::evaluate(&USUAL, &target, 1450, &outcome), [loss]);
 }
 
 #[test]
+fn loss_of_some_large_packets_is_not_taken_for_an_mtu() {
+    let target = target_by(MethodName::FastDp, &[]);
+    let findings = |small, large| {
+        let mut outcome = tested(1300, 1450, Err(ConnectionError::NoData("late".to_owned())));
+        *outcome.loss_mut().unwrap() = PathLoss {
+            small: LossSample { pings: 300, lost: small },
+            large: LossSample { pings: 150, lost: large },
+            large_size: 1300,
+        };
+        outcome::evaluate(&USUAL, &target, 1450, &outcome)
+    };
+    let loss = |reason| [outcome::finding(&target, PathProblem::PacketLoss, reason)];
+    assert_eq!(
+        findings(0, 30),
+        loss("20 % of the pings of 1300 bytes are lost (30 of 150), and 0 % of the small ones")
+    );
+    assert_eq!(
+        findings(9, 30),
+        loss("20 % of the pings of 1300 bytes are lost (30 of 150), and 3 % of the small ones")
+    );
+    assert_eq!(findings(54, 30), loss("18 % of the pings are lost (54 of 300)"));
+}
+
+#[test]
 fn silence_points_at_the_network_only_if_probes_are_lost() {
     let connection = Connection::NotTried(String::new());
-    let loss = LossSample::default();
+    let loss = PathLoss::default();
     let silence = Outcome::Tested { pings: Pings::AllLost, loss, size: 1450, connection, ipv6_loss: None };
     let probes_lost =
         |method, silent| outcome::evaluate(&USUAL, &target_by(method, silent), 1450, &silence)[0].probes_lost;

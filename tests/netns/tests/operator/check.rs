@@ -157,6 +157,24 @@ fn check_reports_packet_loss_and_blames_nothing_else() {
 
 #[test]
 #[ignore = "needs root: make test"]
+fn check_reports_the_loss_of_some_large_packets_and_blames_no_mtu() {
+    run_in_lab(|lab| {
+        let pair = Pair::new(lab, PathKind::Fastdp)?;
+        lab.add_rules("loss", "udp dport 6784 meta length > 1000 numgen random mod 100 < 20 drop")?;
+        let (_, output) = check(&pair.hosts[0], &[])?;
+        ensure_row(
+            &output,
+            &["warning", "a <-> b", "packet loss", "bytes are lost (", "% of the small ones"],
+        )?;
+        for wrong in ["All is well", "MTU", "carry no data"] {
+            ensure!(!output.contains(wrong), "{output}");
+        }
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
 fn check_blames_no_port_if_a_node_drops_the_test_packets_itself() {
     run_in_lab(|lab| {
         let pair = Pair::new(lab, PathKind::Fastdp)?;
