@@ -175,7 +175,12 @@ impl Summary {
         let lines = groups.into_iter().take(MAX_LINES).map(|(problem, peers)| Line {
             severity: problem.severity,
             nodes: self.label_list(&peers),
-            problem: "its status has a problem",
+            problem: if problem.category == ProblemCategory::PacketLoss {
+                // The loss may have ended, so that the check itself has found none.
+                "its agent saw packet loss in the last two minutes"
+            } else {
+                "its status has a problem"
+            },
             reason: problem.text,
             help: problem.remedy.unwrap_or_else(|| "see `weave status` there".to_owned()),
         });

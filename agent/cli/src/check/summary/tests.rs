@@ -254,3 +254,15 @@ fn firewall_fault_in_test_and_status_is_one_line() {
     let shown = Vec::from_iter(lines.iter().map(|line| (line.nodes.as_str(), line.problem)));
     assert_eq!(shown, [("node1", "its firewall drops packets"), ("node2", "its status has a problem")]);
 }
+
+#[test]
+fn loss_in_a_status_is_dated_because_it_may_have_ended() {
+    use weave_status::answers::health::NodeHealth;
+
+    let problem =
+        json!({ "severity": "warning", "kind": "packet_loss", "summary": "packet loss", "since": 0 });
+    let problems = vec![serde_json::from_value(problem).unwrap()];
+    let mut summary = summary(2, &[], &[]);
+    summary.health.insert(peer(1), NodeHealth::Answered { version: "0.6.0".to_owned(), problems });
+    assert!(summary.to_string().contains("its agent saw packet loss in the last two minutes"), "{summary}");
+}
