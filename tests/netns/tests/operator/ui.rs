@@ -133,6 +133,39 @@ fn page_shows_ipv6_addresses_and_the_admission_of_members() {
 }
 
 #[test]
+#[ignore = "needs Chromium: make test-system"]
+fn page_shows_packet_loss_next_to_the_round_trip() {
+    run_in_lab(|lab| {
+        let hosts = lab.mesh_with(&["node1", "node2", "node3", "node4"], |options| options.flag(PASSWORD))?;
+        let mut page = open(&hosts[0])?;
+        // A real figure needs a minute of traffic.
+        page.evaluate(
+            "changeReport = (report) => {
+                const losses = {
+                    node2: { probes: 250, lost: 50, sustained: true },
+                    node3: { probes: 250, lost: 1, sustained: false },
+                };
+                for (const { nickname, method } of report.router.peers) if (method) method.loss = losses[nickname];
+                return report;
+            }",
+        )?;
+        page.evaluate(INTERCEPT)?;
+        page.wait_true(
+            "[...document.querySelector('#peers').parentElement.rows]
+                .map((row) => `${row.cells[0].textContent}=${row.cells[4]?.textContent}`).sort().join() ===
+                'Peer=Loss,node2=20 %,node3=<1 %,node4='",
+        )?;
+        page.wait_text("#peers td.warning", &["20 %"])?;
+        page.wait_text("#map .warning", &["sleeve · 20 % loss"])?;
+        for width in [375, 500, 1360] {
+            page.emulate(width, 900, "light")?;
+            page.wait_true(IS_READABLE)?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
 #[ignore = "needs Chromium: make test-system STAGE=long"]
 fn long_report_enlarged_to_300_peers_stays_readable() {
     run_in_lab(|lab| {

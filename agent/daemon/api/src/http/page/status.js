@@ -175,10 +175,12 @@ function drawRows(peers, width) {
     });
     const via = isWide && peer.kind === "relay" && `via ${shorten(nickname(peer.method.via), letters)}`;
     const method = peer.route ? peer.method.name : peer.state;
+    // A phone has room for only one figure.
+    const [figure, tone] = peer.loss?.sustained ? [lossNote(peer), "warning tone"] : [time(peer.roundTrip), "tone"];
     const curve = `M${left} ${middle}c${bend / 2} 0 ${bend / 2} ${y - middle} ${bend} ${y - middle}H${right}`;
     return [...arcs, peerGroup(peer,
       shape(curve, "path"),
-      label(x, y - 9, join([method, time(peer.roundTrip), peer.loss?.sustained && lossNote(peer)], " · "), isWide ? "tone name" : "tone"),
+      label(x, y - 9, join([method, figure], " · "), isWide ? `${tone} name` : tone),
       peer.encryption && label(x, y + 18, join([peer.encryption, via]), "soft"),
       box(peer, right, y))];
   });
