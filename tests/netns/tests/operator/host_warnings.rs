@@ -25,10 +25,14 @@ fn wait_problems(host: &Host, texts: &[&str]) -> Result<()> {
 }
 
 /// Causes several faults of a host that has a pod, and waits for the warning about each.
-fn check_warnings(host: &Host) -> Result<()> {
+fn check_warnings(host: &Host, has_policies: bool) -> Result<()> {
     let node = host.ns()?;
     node.nft("flush ruleset")?;
     wait_problems(host, &["has deleted the agent's nftables tables"])?;
+    if has_policies {
+        node.ip("link add kube-ipvs0 type bridge")?;
+        wait_problems(host, &["has changed the table weave_policy", "runs in IPVS mode"])?;
+    }
 
     node.nft("table inet other { chain passing { type filter hook forward priority 0; policy drop; }; }")?;
     node.ip(&format!("route add 10.47.0.0/24 dev {UPLINK}"))?;
@@ -52,7 +56,9 @@ fn check_locked_mesh(lab: &Lab, policies: &[Value]) -> Result<()> {
         std::fs::write(&file, policy.to_string())?;
         hub.weave(&["policy", "apply", "--yes", &file.display().to_string()])?;
     }
-    check_warnings(&hub)
+    check_warnings(&hub, !policies.is_empty())?;
+    // The secret file was in the data directory.
+    wait_problems(&hub, &["could not start again"])
 }
 
 fn check_kubernetes(lab: &Lab, policies: &[Value]) -> Result<()> {
@@ -64,7 +70,7 @@ fn check_kubernetes(lab: &Lab, policies: &[Value]) -> Result<()> {
     host.launch(&options.secret("Vn3pQe8sXk1dWz6tRb9mYf2hLc7gJa4u"))?;
     host.wait_ready()?;
     let _pod = api.start_pod(&host, "db")?;
-    check_warnings(&host)
+    check_warnings(&host, !policies.is_empty())
 }
 
 #[test]
