@@ -102,7 +102,7 @@ pub enum PathProblem {
     /// No connection was tested, because the peer's agent did not take part or one node does not know the
     /// other's address.
     NotTested,
-    /// Some packets are lost, whatever their size.
+    /// Some of the small or the large packets are lost.
     PacketLoss,
     /// Packets are answered, but the peer's node refuses connections to itself. Pods are not concerned.
     NodeFirewall,

@@ -151,6 +151,13 @@ impl Summary {
                 }
             }
         }
+
+        // Loss that only the other end has measured explains a connection without an answer, too.
+        let lossy = by_problem.get(&PathProblem::PacketLoss).cloned().unwrap_or_default();
+        if let Some(unanswered) = by_problem.get_mut(&PathProblem::NodeFirewall) {
+            unanswered.retain(|ends, _| !lossy.contains_key(ends));
+        }
+        by_problem.retain(|_, paths| !paths.is_empty());
         by_problem
     }
 

@@ -136,12 +136,12 @@ fn check_finds_paths_that_lose_only_ipv6() {
 #[ignore = "needs root: make test"]
 fn check_reports_packet_loss_and_blames_nothing_else() {
     run_in_lab(|lab| {
-        let pair = Pair::new(lab, PathKind::Sleeve)?;
+        let pair = Pair::with_flags(lab, PathKind::Sleeve, 1500, &["--methods=sleeve"])?;
         let [a, b] = [&pair.hosts[0], &pair.hosts[1]];
         let (_, output) = check(a, &[])?;
         ensure!(!output.contains("packet loss"), "{output}");
-        // This spares the control connection, so that the agents always answer.
-        lab.add_rules("loss", "udp dport 6785 numgen random mod 100 < 10 drop")?;
+        // `sleeve` can use either port. The control connection is spared, so that the agents always answer.
+        lab.add_rules("loss", "udp dport { 6783, 6785 } @th,64,8 < 0x40 numgen random mod 100 < 10 drop")?;
         for host in [a, b] {
             let (_, output) = check(host, &[])?;
             ensure_row(&output, &["warning", "a <-> b", "packet loss", "% of the pings are lost"])?;

@@ -266,3 +266,12 @@ fn loss_in_a_status_is_dated_because_it_may_have_ended() {
     summary.health.insert(peer(1), NodeHealth::Answered { version: "0.6.0".to_owned(), problems });
     assert!(summary.to_string().contains("its agent saw packet loss in the last two minutes"), "{summary}");
 }
+
+#[test]
+fn loss_at_one_end_explains_the_unanswered_connection_of_the_other() {
+    let unanswered = (2, finding(1, PathProblem::NodeFirewall, "no answer within 3 s"));
+    let lossy = (1, finding(2, PathProblem::PacketLoss, "6 % of the pings are lost"));
+    assert!(summary(2, std::slice::from_ref(&unanswered), &[]).to_string().contains("drops connections"));
+    let text = summary(2, &[unanswered, lossy], &[]).to_string();
+    assert!(text.contains("packet loss") && !text.contains("drops connections"), "{text}");
+}
