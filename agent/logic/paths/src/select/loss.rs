@@ -14,7 +14,8 @@
 //! without loss gets no extra probes, and their replies have no effect on the selection of paths.
 //!
 //! **Congestion.** TCP fills the queue of a slow link until packets are dropped, which is no fault. Such loss
-//! is part of the figure, but the test skips each period in which many replies have waited in a queue.
+//! is part of the figure, but the test skips each period in which many replies have waited in a queue, and the
+//! period after it.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -58,8 +59,9 @@ const MIN_QUEUE_DELAY: Duration = Duration::from_millis(25);
 /// vary comes from a longer route.
 const MIN_QUEUE_VARIATION: Duration = Duration::from_millis(5);
 const RECENT_PERIODS: usize = 6;
-/// A period is congested if at least one in so many replies has waited in a queue.
-const CONGESTED_ONE_IN: u32 = 3;
+/// A period has a queue if at least one in so many replies has waited in it. With BBR and a short queue, about one in
+/// three does.
+const QUEUED_ONE_IN: u32 = 6;
 
 /// A probe that is not counted yet.
 #[derive(Debug, Clone, Copy)]
@@ -122,16 +124,28 @@ struct Period {
     replies: u32,
     queued_replies: u32,
     shortest_round_trip: Duration,
+    /// Whether the period before had a queue. The few replies of one period can all miss it.
+    follows_queue: bool,
 }
 
 impl Period {
-    fn new(start: Instant) -> Self {
-        let counts = Counts::default();
-        Self { start, counts, replies: 0, queued_replies: 0, shortest_round_trip: Duration::MAX }
+    fn new(start: Instant, previous: Option<&Self>) -> Self {
+        Self {
+            start,
+            counts: Counts::default(),
+            replies: 0,
+            queued_replies: 0,
+            shortest_round_trip: Duration::MAX,
+            follows_queue: previous.is_some_and(Self::has_queue),
+        }
+    }
+
+    const fn has_queue(&self) -> bool {
+        QUEUED_ONE_IN * self.queued_replies >= self.replies
     }
 
     const fn is_congested(&self) -> bool {
-        CONGESTED_ONE_IN * self.queued_replies >= self.replies
+        self.has_queue() || self.follows_queue
     }
 }
 
@@ -179,7 +193,7 @@ impl LossMeter {
         self.periods.retain(|period| now < period.start + WINDOW);
         let is_queued = self.has_waited_in_queue(round_trip, shortest_round_trip);
         let current = self.periods.pop_back_if(|period| now < period.start + PERIOD);
-        let mut period = current.unwrap_or_else(|| Period::new(now));
+        let mut period = current.unwrap_or_else(|| Period::new(now, self.periods.back()));
         period.replies += 1;
         period.queued_replies += u32::from(is_queued);
         period.shortest_round_trip = period.shortest_round_trip.min(round_trip);

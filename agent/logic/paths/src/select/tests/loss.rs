@@ -145,6 +145,15 @@ proptest! {
         prop_assert!(sim.figure().is_some_and(|figure| figure.lost > 0));
     }
 
+    /// BBR empties a short queue again and again, so only about a third of the replies have waited.
+    #[test]
+    fn loss_in_a_queue_that_is_often_empty_causes_no_warning(seed: u64) {
+        let mut sim = Simulation::after_clean_traffic(seed);
+        sim.loss = 60;
+        let fill = |sim: &mut Simulation| sim.delay = sim.random_millis(54);
+        prop_assert!(!sim.warns_within_changing(secs(600), fill), "{:?}", sim.figure());
+    }
+
     #[test]
     fn loss_on_a_longer_route_or_with_jitter_causes_a_warning(seed: u64) {
         for (delay, jitter) in [(100, 3), (0, 20)] {
