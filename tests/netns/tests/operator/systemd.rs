@@ -56,6 +56,7 @@ else
 fi
 if [ ! -e packages ]; then
     rm -rf etc/cni opt/cni var/lib/weave lib/systemd/system etc/systemd
+    echo "$NAME" > etc/hostname
     mkdir -p packages system etc/systemd/system lib/systemd/system/weave.service.d
     for target in sysinit basic multi-user shutdown umount network-online sockets timers paths slices local-fs; do
         printf '[Unit]\nDefaultDependencies=no\n' > lib/systemd/system/$target.target
