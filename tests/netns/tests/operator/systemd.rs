@@ -325,7 +325,8 @@ fn debian_package_connects_pods_of_two_nodes_beside_a_firewall() {
         }
         // The steps of the README, which the package also prints.
         first.run(encrypted_mesh::readme("echo WEAVE_LOCKED")?)?;
-        let joins = first.run(encrypted_mesh::readme("systemctl enable --now weave &&")?)?;
+        first.run(encrypted_mesh::readme("systemctl enable --now weave &&")?)?;
+        let joins = first.run(encrypted_mesh::readme("weave invite")?)?;
         let token = joins.split_whitespace().last().context("no token")?;
         other.run(&format!(
             "echo WEAVE_TOKEN={token} >> /etc/weave/weave.env && systemctl enable --now weave"

@@ -87,7 +87,8 @@ impl Site {
             }
         }
         self.docker.run(readme("echo WEAVE_LOCKED")?)?;
-        let printed = self.docker.run(readme("systemctl enable --now weave &&")?)?;
+        self.docker.run(readme("systemctl enable --now weave &&")?)?;
+        let printed = self.docker.run(readme("weave invite")?)?;
         let token = printed.split_whitespace().last().context("no token")?;
         self.podman.run(&readme("echo WEAVE_TOKEN")?.replace("weave-invite-…", token))?;
         self.podman.run("systemctl enable --now weave && weave prime")?;

@@ -19,6 +19,7 @@ pub(super) fn readme(start: &str) -> Result<&'static str> {
     README
         .lines()
         .chain(INSTALL.lines())
+        .map(str::trim_start)
         .find(|line| line.starts_with(start))
         .with_context(|| format!("the README lacks {start}"))
 }
