@@ -1,13 +1,12 @@
-//! Reads the steps of docs/start/tutorial.md, for the tests that follow it.
+//! Reads the steps of docs/start/tutorial.md and kubernetes-tutorial.md, for the tests that follow them.
 //!
 //! Each block `bash` of the page is a step. A block `text` after it is the step's output, in which `…` stands for a part of a
 //! word that differs from run to run. A block `yaml` is a part of a file that the step writes.
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Result, bail, ensure};
 
 const PAGE: &str = include_str!("../../../docs/start/tutorial.md");
-/// The steps below this heading need a cluster.
-const KUBERNETES_HEADING: &str = "\n## On Kubernetes";
+const KUBERNETES_PAGE: &str = include_str!("../../../docs/start/kubernetes-tutorial.md");
 
 /// A block of commands, and the blocks that follow it.
 #[derive(Debug, Default)]
@@ -29,16 +28,14 @@ impl Step {
     }
 }
 
-/// Returns the steps of the first part, in the shell of docs/tutorial.sh.
+/// Returns the steps of the tutorial for hosts, in the shell of docs/tutorial.sh.
 pub fn steps_on_one_machine() -> Result<Vec<Step>> {
-    let (before, _) = PAGE.split_once(KUBERNETES_HEADING).context("the heading has changed")?;
-    steps(before)
+    steps(PAGE)
 }
 
-/// Returns the steps of the second part.
+/// Returns the steps of the tutorial for Kubernetes.
 pub fn steps_on_kubernetes() -> Result<Vec<Step>> {
-    let (_, after) = PAGE.split_once(KUBERNETES_HEADING).context("the heading has changed")?;
-    steps(after)
+    steps(KUBERNETES_PAGE)
 }
 
 fn steps(text: &'static str) -> Result<Vec<Step>> {
