@@ -23,7 +23,6 @@ const LOCKED_MESH: &str = include_str!("../../../../docs/tasks/locked-mesh.md");
 const MULTICAST: &str = include_str!("../../../../docs/tasks/multicast.md");
 const POLICIES: &str = include_str!("../../../../docs/tasks/container-policies.md");
 const RECOVER: &str = include_str!("../../../../docs/tasks/recover.md");
-const REMOVE_NODE: &str = include_str!("../../../../docs/tasks/remove-node.md");
 
 /// Separates a step's command from the number of its node.
 const ON_NODE: &str = " # on node";
@@ -38,14 +37,29 @@ fn found_mesh(lab: &Lab, size: usize) -> Result<Vec<Machine>> {
     Ok(nodes)
 }
 
-/// Runs the block of steps below a heading.
+/// Runs the first block of steps below a heading.
 fn follow(nodes: &mut [Machine], page: &str, heading: &str) -> Result<()> {
+    run_blocks(nodes, &blocks_below(page, heading)?[..1])
+}
+
+/// Runs all blocks of steps below a heading, as in a numbered list.
+fn follow_all(nodes: &mut [Machine], page: &str, heading: &str) -> Result<()> {
+    run_blocks(nodes, &blocks_below(page, heading)?)
+}
+
+/// Returns the blocks of steps below a heading. Fails if there are none.
+fn blocks_below<'a>(page: &'a str, heading: &str) -> Result<Vec<&'a str>> {
     let (_, rest) =
         page.split_once(&format!("## {heading}\n")).with_context(|| format!("no heading {heading}"))?;
     let section = rest.split("\n##").next().unwrap_or_default();
-    let block = section.split("```").find(|block| block.contains(ON_NODE));
+    let blocks: Vec<_> = section.split("```").filter(|block| block.contains(ON_NODE)).collect();
+    ensure!(!blocks.is_empty(), "no steps below {heading}");
+    Ok(blocks)
+}
+
+fn run_blocks(nodes: &mut [Machine], blocks: &[&str]) -> Result<()> {
     let mut printed = String::new();
-    for line in block.with_context(|| format!("no steps below {heading}"))?.lines().skip(1) {
+    for line in blocks.iter().flat_map(|block| block.trim_end().lines().skip(1)) {
         let (command, comment) = line.split_once(ON_NODE).with_context(|| format!("{line} names no node"))?;
         let command = command.trim();
         let number: usize = comment[..1].parse()?;
@@ -238,9 +252,9 @@ fn steps_apply_and_remove_policies() {
 fn steps_recover_a_revoked_node_and_a_damaged_disk() {
     run_in_lab(|lab| {
         let mut nodes = found_mesh(lab, 3)?;
-        follow(&mut nodes, REMOVE_NODE, "In a locked mesh")?;
+        follow_all(&mut nodes, LOCKED_MESH, "Remove a node")?;
         for heading in ["Start as a new node", "A disk is damaged or was deleted"] {
-            follow(&mut nodes, RECOVER, heading)?;
+            follow_all(&mut nodes, RECOVER, heading)?;
             ensure_pods_communicate([&nodes[1], &nodes[2]], PLUGINS).context(heading)?;
         }
         Ok(())
@@ -256,7 +270,7 @@ fn steps_recover_from_the_loss_of_most_nodes() {
         nodes[2].switch_off();
         wait_offline(&nodes[0], "node2")?;
         wait_offline(&nodes[0], "node3")?;
-        follow(&mut nodes, RECOVER, "Most nodes are lost")?;
+        follow_all(&mut nodes, RECOVER, "Most nodes are lost")?;
         let sender = attach(&nodes[0], "sender", "")?;
         let receiver = attach(&nodes[0], "receiver", "")?;
         Datagram::ipv4(&sender, &receiver)?.wait_delivered()
@@ -277,7 +291,7 @@ fn steps_replace_a_lost_admin_node() {
         })?;
         nodes[0].switch_off();
         wait_offline(&nodes[1], "node1")?;
-        follow(&mut nodes, RECOVER, "Let a member take over")?;
+        follow_all(&mut nodes, RECOVER, "Let a member take over")?;
         nodes[1].run("weave invite")?;
         ensure_pods_communicate([&nodes[1], &nodes[2]], PLUGINS)
     });
@@ -294,7 +308,7 @@ fn steps_restore_the_admin_node_on_a_new_machine() {
         new.run("install -m 755 weave weave-net /usr/local/bin/ && weave setup-cni")?;
         fs::copy(nodes[0].path(BACKUP), new.path(BACKUP))?;
         nodes[0] = new;
-        follow(&mut nodes, RECOVER, "The admin node is lost")?;
+        follow_all(&mut nodes, RECOVER, "The admin node is lost")?;
         nodes[0].run("weave invite")?;
         ensure_pods_communicate([&nodes[0], &nodes[1]], PLUGINS)
     });

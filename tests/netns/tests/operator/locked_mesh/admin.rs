@@ -11,11 +11,15 @@ use super::{Node, change_without, ensure_lasted, wait_members, wait_no_problems,
 
 const MANUAL: &str = include_str!("../../../../../docs/tasks/locked-mesh.md");
 
-/// Runs the block of commands below a heading of the manual. The comment of each command names its nodes.
+/// Runs the blocks of commands below a heading of the manual. The comment of each command names its nodes.
 fn follow(heading: &str, hosts: &[&Host], backup: &Path, absent: Option<&Host>) -> Result<()> {
-    let block = MANUAL.split(&format!("### {heading}\n")).nth(1).and_then(|rest| rest.split("```").nth(1));
+    let rest = MANUAL.split(&format!("### {heading}\n")).nth(1).unwrap_or_default();
+    let section = rest.split("\n##").next().unwrap_or_default();
+    let blocks = section.split("```").skip(1).step_by(2);
+    let lines: Vec<_> = blocks.flat_map(|block| block.trim_end().lines().skip(1)).collect();
+    ensure!(!lines.is_empty(), "the manual lacks {heading}");
     let mut key = String::new();
-    for line in block.with_context(|| format!("the manual lacks {heading}"))?.lines().skip(1) {
+    for line in lines {
         let (command, comment) =
             line.split_once(" # on ").with_context(|| format!("{line} names no node"))?;
         let command = command.replace("PUBLIC-KEY", &key).replace("admin.key", &backup.display().to_string());
