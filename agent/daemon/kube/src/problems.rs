@@ -142,7 +142,7 @@ mod tests {
 
     #[test]
     fn manual_lists_exactly_the_reasons_of_the_kinds() {
-        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/start/kubernetes.md");
+        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../docs/tasks/kubernetes/troubleshooting.md");
         let page = std::fs::read_to_string(page).unwrap();
         let first_cells = page.lines().filter_map(|line| line.split('|').nth(1)).map(str::trim);
         let listed =
