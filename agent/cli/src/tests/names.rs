@@ -138,7 +138,7 @@ fn former_fields_have_the_values_of_their_successors() {
 fn released_fields_of_other_commands_exist() {
     let node = live_policy::node();
     let manifests = node.dir.path().join("shop.yaml");
-    fs::write(&manifests, manifests_in(include_str!("../../../../docs/tasks/network-policy.md"))).unwrap();
+    fs::write(&manifests, manifests_in(include_str!("../../../../docs/tasks/test-policies.md"))).unwrap();
     let check = format!("policy check {}", manifests.display());
     let question = format!("{check} --from shop/web --to shop/db --port 5432");
     for (command, lines) in [

@@ -1,4 +1,4 @@
-//! Tests `weave policy check` with the manifests of docs/tasks/network-policy.md.
+//! Tests `weave policy check` with the manifests of docs/tasks/test-policies.md.
 
 use super::documentation::manifests_in;
 use super::*;
@@ -17,7 +17,7 @@ pub(super) fn check<T: AsRef<[u8]> + ?Sized>(files: &[(&str, &T)], args: &[&str]
 }
 
 fn shop() -> String {
-    manifests_in(include_str!("../../../../docs/tasks/network-policy.md"))
+    manifests_in(include_str!("../../../../docs/tasks/test-policies.md"))
 }
 
 #[test]
