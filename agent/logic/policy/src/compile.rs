@@ -46,6 +46,8 @@ pub struct Compiler {
     keys: BTreeMap<String, SetKey>,
     /// Addresses of pods of this node whose chains are not up to date.
     outdated: BTreeSet<Ipv4Addr>,
+    /// `None` until [`Self::set_pod_cidr`] is called.
+    pod_cidr: Option<Cidr>,
 }
 
 impl Compiler {
@@ -66,6 +68,11 @@ impl Compiler {
     /// Returns the known objects.
     pub const fn cluster(&self) -> &ClusterState {
         &self.cluster
+    }
+
+    /// Sets the pod CIDR, by which the compiler recognizes pods whose primary network is another one.
+    pub const fn set_pod_cidr(&mut self, pod_cidr: Cidr) {
+        self.pod_cidr = Some(pod_cidr);
     }
 
     /// Sets the IPv6 addresses of pods. With `None`, the rules apply only to IPv4.
@@ -125,7 +132,7 @@ impl Compiler {
     /// Uses an address that another node has announced for its new pod, until the API server reports the
     /// pod's address. Ignores the announcement if too many others are still unconfirmed.
     pub fn announce(&mut self, address: Ipv4Addr, pod: ObjectName) {
-        if self.is_reported(address, &pod) {
+        if self.is_reported(address, &pod) || self.is_reported_in_other_network(&pod) {
             return;
         }
 
@@ -137,6 +144,14 @@ impl Compiler {
         if is_added {
             self.update_address(address);
         }
+    }
+
+    /// Returns whether the API server reports only addresses outside the pod CIDR for a pod. weave is then
+    /// its secondary network, so no later report would end an announcement.
+    fn is_reported_in_other_network(&self, pod: &ObjectName) -> bool {
+        let (Some(pod_cidr), Some(pod)) = (self.pod_cidr, self.cluster.pods.get(pod)) else { return false };
+        let reported = self.addresses.reported_for(pod);
+        !reported.is_empty() && !reported.into_iter().any(|address| pod_cidr.contains(address.into()))
     }
 
     /// Makes [`Self::compile`] compile all chains and the elements of all sets again.

@@ -32,21 +32,20 @@ fn selectors_match_a_secondary_address_only_on_its_node() {
             host.wait_ready()?;
         }
         let (near, far) = (api.start_pod(&a, "near")?, api.start_pod(&b, "far")?);
-        let multi_only = json!([{ "podSelector": { "matchLabels": { "app": "multi" } } }]);
-        let spec = json!({
-            "podSelector": { "matchExpressions": [{ "key": "app", "operator": "NotIn", "values": ["multi"] }] },
-            "policyTypes": ["Ingress", "Egress"], "ingress": [{ "from": multi_only }], "egress": [{ "to": multi_only }],
-        });
-        api.put(
-            "networkpolicies",
-            json!({ "metadata": { "namespace": "lab", "name": "multi" }, "spec": spec }),
-        );
-
+        // The first policy makes the agents list the pods. A list without this pod would end its announcement.
         let mut object = json!({
             "metadata": { "namespace": "lab", "name": "multi", "labels": { "app": "multi" } },
             "spec": { "nodeName": "a", "containers": [] },
         });
         api.put("pods", object.clone());
+        let multi_only = json!([{ "podSelector": { "matchLabels": { "app": "multi" } } }]);
+        let spec = json!({
+            "podSelector": { "matchExpressions": [{ "key": "app", "operator": "NotIn", "values": ["multi"] }] },
+            "policyTypes": ["Ingress", "Egress"], "ingress": [{ "from": multi_only }], "egress": [{ "to": multi_only }],
+        });
+        let policy = json!({ "metadata": { "namespace": "lab", "name": "multi" }, "spec": spec });
+        api.put("networkpolicies", policy.clone());
+
         let (multi, conf) = (a.bare_pod("multi")?, cni::weave_conf("1.0.0", &a));
         let args = Some("IgnoreUnknown=1;K8S_POD_NAMESPACE=lab;K8S_POD_NAME=multi".to_owned());
         let add = Call { interface: "net1", args, ..Call::new(a.shim_program(), "ADD", &multi, &conf) };
@@ -63,6 +62,16 @@ fn selectors_match_a_secondary_address_only_on_its_node() {
         api.put("pods", object);
         for probe in &remote {
             eventually("the other node no longer admits the pod", || probe.ensure_dropped())?;
+        }
+
+        // A new first policy makes the node announce its pods again, now after the kubelet's report.
+        api.delete("networkpolicies", "multi");
+        for probe in &remote {
+            eventually("no policy applies", || probe.reply())?;
+        }
+        api.put("networkpolicies", policy);
+        for probe in &remote {
+            eventually("the policy applies again", || probe.ensure_dropped())?;
         }
         probe::ask_tcp(&multi, near.service())?;
         probe::ask_tcp(near.ns(), (address, PORT).into())?;

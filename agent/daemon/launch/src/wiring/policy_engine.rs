@@ -75,6 +75,7 @@ impl Wiring {
         let inputs = policy::Inputs { changes, announced, new_pods, notes: self.notes.clone() };
         let (mut engine, handle) =
             PolicyEngine::new(&self.paths.data_dir, self.paths.names, inputs).context(NO_ACCESS)?;
+        engine.set_pod_cidr(settings.network.range);
         engine.configure_domains(settings.domains.options(derived::pod_network(settings)));
         if settings.multicast_rate().is_some() {
             engine.cover_multicast(settings.network.range).context(NO_ACCESS)?;

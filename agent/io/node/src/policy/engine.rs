@@ -178,6 +178,11 @@ impl PolicyEngine {
         lock(&self.table).prepare_multicast(self.compiler.compile().names)
     }
 
+    /// Sets the pod CIDR. See [`Compiler::set_pod_cidr`].
+    pub const fn set_pod_cidr(&mut self, pod_cidr: Cidr) {
+        self.compiler.set_pod_cidr(pod_cidr);
+    }
+
     /// Sets the options for policies with domain names.
     pub fn configure_domains(&mut self, options: DomainOptions) {
         self.domains.configure(options);

@@ -55,6 +55,11 @@ impl Addresses {
         ipv4_addresses(pod, self.ipv6).any(|reported| reported == address)
     }
 
+    /// Returns the IPv4 addresses that the API server reports for a running pod.
+    pub(super) fn reported_for(&self, pod: &Pod) -> BTreeSet<Ipv4Addr> {
+        usable_addresses(Some(pod), self.ipv6)
+    }
+
     /// Returns the pod that has this address.
     pub(super) fn owner(&self, address: Ipv4Addr, pods: &Pods) -> Option<&ObjectName> {
         if let Some(name) = self.attached.get(&address) {

@@ -254,6 +254,22 @@ fn announced_address_counts_until_the_api_server_reports_one() {
 }
 
 #[test]
+fn late_announcement_counts_only_if_the_primary_network_is_weave() {
+    for (reported, is_allowed) in [("10.2.0.8", true), ("192.168.23.2", false)] {
+        let mut cluster = nine_pods();
+        pod_mut(&mut cluster, "y/b").addresses = pod("y", "b", reported).addresses;
+        restrict(&mut cluster, "{ingress: [{from: [{namespaceSelector: {matchLabels: {ns: y}}}]}]}");
+        let mut compiler = compile(&cluster, |index| index == 0);
+        compiler.set_pod_cidr("10.0.0.0/12".parse().unwrap());
+
+        compiler.announce("10.2.0.7".parse().unwrap(), ObjectName::new("y", "b"));
+        let (source, destination) = ("10.2.0.7".parse().unwrap(), "10.1.0.1".parse().unwrap());
+        let packet = Packet { source, destination, protocol: Protocol::Tcp, port: 80 };
+        assert_eq!(compiler.compile().allows(&packet), is_allowed, "{reported}");
+    }
+}
+
+#[test]
 fn announced_address_is_known_after_a_restart() {
     let mut cluster = nine_pods();
     pod_mut(&mut cluster, "y/b").addresses.clear();
