@@ -96,7 +96,7 @@ updateStrategy:
 maxUnavailable: 10%
 
 # Whether an old agent runs until its successor works. `auto` does that if packets pass through the agents, as with encryption.
-# It needs Kubernetes 1.22. On a full Node, the second pod evicts one of a lower priority. See docs/tasks/update.md.
+# It needs Kubernetes 1.22. On a full Node, the second pod evicts one of a lower priority. See docs/tasks/kubernetes/upgrade.md.
 handover: auto
 
 resources:

@@ -22,7 +22,7 @@ const ONE_TIME_WRITERS: [&str; 5] =
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
 /// The manual's section on rotating the secret without the plugin.
-const ROTATION_GUIDE: &str = "docs/tasks/operate.md#a-secret-that-another-program-manages";
+const ROTATION_GUIDE: &str = "docs/tasks/kubernetes/rotate-secret.md#a-secret-that-another-program-manages";
 
 /// The step that was last written to the Secret. Its number is a part of the annotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
