@@ -117,7 +117,7 @@ downloads: prerequisites
 	tests/netns/fetch-images.sh
 	tests/netns/fetch-prometheus.sh
 	tests/netns/fetch-system.sh
-	$(if $(filter short,$(STAGE)),,tests/netns/fetch-host.sh)
+	$(if $(filter short,$(STAGE)),,tests/netns/fetch-host.sh && tests/netns/fetch-ansible.sh)
 
 k8s-downloads: prerequisites
 	tests/k8s/fetch-kubernetes.sh

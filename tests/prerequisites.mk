@@ -33,7 +33,7 @@ NEEDS_k8s-downloads = root debian conda=kubelet
 NEEDS_last-release = $(COMPILER) git:git $(addprefix release=,$(RELEASES))
 NEEDS_test-unit = $(NEEDS_test)
 NEEDS_test-netns = $(NEEDS_test)
-NEEDS_test-system = $(NEEDS_test) $(SYSTEM_TOOLS) debian disk=14 cache=2 $(addprefix release=,$(RELEASES))
+NEEDS_test-system = $(NEEDS_test) $(SYSTEM_TOOLS) debian disk=14 cache=$(if $(filter short,$(STAGE)),2,3) $(addprefix release=,$(RELEASES))
 NEEDS_k8s-test = $(NEEDS_test-system) conda=kubelet cache=3
 NEEDS_k8s-ci = $(NEEDS_k8s-test)
 NEEDS_k8s = $(NEEDS_test) $(SYSTEM_TOOLS) debian conda=kubelet cache=2 keep

@@ -1,5 +1,6 @@
 //! The packages and their systemd units, on a node whose first process is systemd.
 
+mod automation;
 mod boots;
 mod container_host;
 mod encrypted_mesh;

@@ -17,7 +17,7 @@ use super::*;
 
 /// Starts the systemd of $SYSTEM on a copy of its files, whose changes are in the folder $2. The folder $1 appears as /packages.
 /// The node has its own /dev and boot ID, and can change no setting of the kernel except those of its network namespace.
-const BOOT_DEBIAN: &str = r#"set -eu
+pub(super) const BOOT_DEBIAN: &str = r#"set -eu
 mount -t tmpfs tmpfs /run
 mkdir -p "$2"/{changes,work,docker,containers} /run/root
 mount -t overlay -o "lowerdir=$SYSTEM,upperdir=$2/changes,workdir=$2/work" overlay /run/root
