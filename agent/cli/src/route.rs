@@ -3,6 +3,7 @@
 mod effects;
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
@@ -23,7 +24,9 @@ use weave_status::routes::{exit_names, failures, is_confirmed, remedy};
 use self::effects::{MAX_NAMED, affected_containers, describe_addition, describe_removal};
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult};
-use super::members::{Details, Goal, Outcome, admin_status, ensure_standalone, report, wait_for_nodes};
+use super::members::{
+    AffectedContainer, Details, Goal, Outcome, admin_status, ensure_standalone, report, wait_for_nodes,
+};
 use super::route_lookup;
 use super::terminal::{JsonArgs, Terminal};
 
@@ -163,7 +166,7 @@ fn add(agent: &AgentClient, args: &AddArgs, terminal: &mut Terminal<'_>) -> Comm
             "no exit node works, so the route's connections fail: {reasons}; {remedy}"
         )]);
     }
-    terminal.print_notes(problems_of_nodes(agent, &route));
+    terminal.print_notes(problems_of_nodes(agent, &route, &containers));
     let outcome = Outcome::changed_if(before != after);
     Ok(outcome.with_details(Details::Routes { containers, routes: after }).with_rollout(rollout))
 }
@@ -262,8 +265,25 @@ fn remarks(state: &RouteStatus) -> Vec<String> {
     remarks
 }
 
+/// Names a node's containers that have a second network, if the route applies to all containers. The status names
+/// these only after they have tried to use such a route.
+fn second_networks(state: &RouteStatus, containers: &[AffectedContainer]) -> Option<String> {
+    if !state.route.from.is_empty() || state.with_second_network.is_empty() {
+        return None;
+    }
+    let name = |address: &IpAddr| {
+        let container = containers.iter().find(|container| container.address == *address);
+        container.map_or_else(|| address.to_string(), AffectedContainer::full_name)
+    };
+    Some(format!(
+        "these containers have a published port or a second network, and cannot use the route if their own routes \
+         prefer that network: {}",
+        abridged(state.with_second_network.iter().map(name), MAX_NAMED)
+    ))
+}
+
 /// Returns what keeps a route from working on single nodes, such as a container with a second network.
-fn problems_of_nodes(agent: &AgentClient, route: &Route) -> Vec<String> {
+fn problems_of_nodes(agent: &AgentClient, route: &Route, containers: &[AffectedContainer]) -> Vec<String> {
     let ask = |status: Status| {
         let routes = route_lookup::ask(agent, &status, reachable_peers(&status).into_iter().collect())?;
         Ok((member_names(&status), routes))
@@ -275,7 +295,9 @@ fn problems_of_nodes(agent: &AgentClient, route: &Route) -> Vec<String> {
     let mut notes = Vec::new();
     for (peer, node) in names {
         let states = routes.get(&peer).into_iter().flatten().filter(|state| is_same(&state.route, route));
-        notes.extend(states.flat_map(remarks).map(|problem| format!("on {node}, {problem}")));
+        let problems =
+            states.flat_map(|state| remarks(state).into_iter().chain(second_networks(state, containers)));
+        notes.extend(problems.map(|problem| format!("on {node}, {problem}")));
     }
     notes
 }

@@ -1,5 +1,7 @@
 //! Prints what a command has changed, as text or as JSON.
 
+use std::net::IpAddr;
+
 use serde::Serialize;
 use weave_policy::Labels;
 use weave_proto::PeerName;
@@ -82,6 +84,18 @@ pub(crate) struct AffectedContainer {
     /// `None` if its labels are unknown.
     pub namespace: Option<String>,
     pub node: String,
+    #[serde(skip)]
+    pub address: IpAddr,
+}
+
+impl AffectedContainer {
+    /// Returns `NAMESPACE/NAME`, or only the name if the namespace is unknown.
+    pub(crate) fn full_name(&self) -> String {
+        match &self.namespace {
+            Some(namespace) => format!("{namespace}/{}", self.name),
+            None => self.name.clone(),
+        }
+    }
 }
 
 /// A new policy that selects none of the containers in its namespace.

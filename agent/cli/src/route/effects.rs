@@ -51,7 +51,12 @@ pub(super) fn affected_containers(
     containers.dedup_by_key(|found| (found.namespace.clone(), found.name.clone(), found.node.clone()));
     let affected = containers.into_iter();
     affected
-        .map(|found| AffectedContainer { name: found.name, namespace: found.namespace, node: found.node })
+        .map(|found| AffectedContainer {
+            name: found.name,
+            namespace: found.namespace,
+            node: found.node,
+            address: found.address,
+        })
         .collect()
 }
 
@@ -128,10 +133,7 @@ fn path(route: &Route) -> String {
 }
 
 fn describe_containers(containers: &[AffectedContainer]) -> String {
-    let names = containers.iter().map(|AffectedContainer { name, namespace, node }| match namespace {
-        Some(namespace) => format!("{namespace}/{name} on {node}"),
-        None => format!("{name} on {node}"),
-    });
+    let names = containers.iter().map(|container| format!("{} on {}", container.full_name(), container.node));
     match containers.len() {
         0 => "no running container".to_owned(),
         1 => format!("1 running container: {}", abridged(names, MAX_NAMED)),

@@ -73,6 +73,13 @@ fn docker_container_never_goes_around_its_route() {
         // A route for all containers names only those that have tried to use it.
         let _lan = Lan::behind(&hub)?;
         a.route(&format!("add {LAN} --via hub"))?;
+        eventually("the command names all containers with a published port", || {
+            let added = a.try_weave(&["route", "add", LAN, "--via=hub"])?.output();
+            let (_, named) = added.split_once("prefer that network:").unwrap_or_default();
+            let is_complete = named.contains("billing/web") && named.contains("default/proxy");
+            ensure!(is_complete && !named.contains("worker"), "{added}");
+            Ok(())
+        })?;
         wait_source(&worker, PRINTER, Lan::NODE)?;
         ensure!(a.route_status(LAN)?["problems"].to_string() == "[]");
         Probe::tcp(&proxy, PRINTER).with_control(Probe::tcp(&worker, PRINTER)).ensure_refused()?;
