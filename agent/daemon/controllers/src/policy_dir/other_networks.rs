@@ -167,7 +167,7 @@ async fn bypass_warning<A: AddressAllocator, P: PortManager>(
     let containers = described.join("; ");
     Some(match direction {
         Direction::Ingress => format!(
-            "published ports or other networks lead around the ingress policies of containers: {containers}; remove them, or give a \
+            "published ports or other networks bypass the ingress policies of containers: {containers}; remove them, or give a \
              container that is meant to be public an ingress rule for its port without `from`"
         ),
         Direction::Egress => format!(
