@@ -17,7 +17,7 @@
 {{- if and (not $old) (or $new $needsRange) (include "weave.hasLostRange" $name) -}}
 {{- fail (cat
   "the ConfigMap weave-net-universe is missing, so the chart cannot check the pod CIDR."
-  "Upgrade once with the present values: the agents then fill the ConfigMap again") -}}
+  "Run `kubectl -n kube-system create configmap weave-net-universe`, wait until the agents have filled it, and upgrade again") -}}
 {{- end -}}
 {{- if and $old $new (ne $old $new) -}}
 {{- fail (cat

@@ -295,7 +295,24 @@ fn upgrade_that_changes_a_range_in_use_is_refused() {
         for settings in ["ipallocRange=10.32.0.0/12", "image.tag=0.4.0"] {
             check_refused(upgrade(settings), "cannot check the pod CIDR")?;
         }
-        upgrade("multicast=true").map(drop)
+        upgrade("multicast=true")?;
+
+        // The refusal's advice also works for a release whose own values have the range.
+        const ADVICE: &str = "-n kube-system create configmap weave-net-universe";
+        upgrade("ipallocRange=10.42.0.0/16")?;
+        kubectl.run(&["-n", "kube-system", "delete", "configmap/weave-net-universe"])?;
+        let degraded = r#"--patch={"status": {"numberReady": 2, "numberUnavailable": 1}}"#;
+        kubectl.run(&[
+            "-n",
+            "kube-system",
+            "patch",
+            "daemonset/weave-net",
+            "--subresource=status",
+            degraded,
+        ])?;
+        check_refused(upgrade("ipallocRange=10.42.0.0/16"), ADVICE)?;
+        kubectl.run(&Vec::from_iter(ADVICE.split(' ')))?;
+        upgrade("ipallocRange=10.42.0.0/16").map(drop)
     });
 }
 
