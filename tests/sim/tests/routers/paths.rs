@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use weave_paths::{Method, Path};
+use weave_proto::local::status::MethodName;
 use weave_proto::peer::{Features, HandshakeStep, MeshHandshake, RoutedBody};
 use weave_sim::World;
 use weave_sim::world::{NodeIndex, Setup, Step};
@@ -56,6 +57,31 @@ fn both_ends_leave_a_method_blocked_in_one_direction_and_return() {
     world.step(Step::UnblockMethod(0, 1, Method::FastDp));
     world.run_with_traffic(8);
     assert_eq!((world.path(0, 1), world.path(1, 0)), (Some(fastdp), Some(fastdp)));
+}
+
+#[test]
+fn status_has_no_method_if_only_the_link_still_works() {
+    let shown = |world: &World| {
+        let peers = world.router(0).unwrap().peers(None, world.now());
+        peers[1].method.as_ref().map(|method| method.name)
+    };
+    let mut world = mesh(2, &[]);
+    for method in Method::ALL {
+        world.step(Step::BlockMethod(0, 1, method));
+    }
+    world.run_with_traffic(70);
+    assert_eq!(shown(&world), Some(MethodName::None));
+
+    for method in Method::ALL {
+        world.step(Step::UnblockMethod(0, 1, method));
+    }
+    world.run_with_traffic(60);
+    assert_eq!(shown(&world), Some(MethodName::FastDp));
+
+    // VXLAN needs no agent at the other end.
+    world.step(Step::CrashAfter(1, 0));
+    world.run_with_traffic(70);
+    assert_ne!(shown(&world), Some(MethodName::None));
 }
 
 #[test]

@@ -27,6 +27,8 @@ pub struct PathReport {
     pub blocked: Vec<Method>,
     /// The smoothed round-trip time of probes.
     pub round_trip: Option<Duration>,
+    /// How long the selected path has not replied, if it is down and stays selected because no other one replies.
+    pub silence: Option<Duration>,
     /// The recent packet loss. `None` if the path has had too little traffic.
     pub loss: Option<LossStatus>,
     /// Whether packets must be encrypted.
@@ -54,6 +56,7 @@ impl Overlay {
 
         let expected_relay = self.expected_relay(state);
         let selected_state = selected.and_then(|selected| state.paths.get(&selected.id));
+        let silent_path = selected_state.filter(|path| path.health.is_down() && !state.awaits_path());
         let loss = state.loss.as_ref().filter(|loss| Some(loss.id) == selected_id);
         Some(PathReport {
             path: selected.map(|selected| expected_relay.unwrap_or(selected.path)),
@@ -63,6 +66,7 @@ impl Overlay {
             is_measuring_mtu: selected_state.is_some_and(|path| path.pmtu.is_provisional()),
             blocked: blocked_methods(state, selected_id, &context),
             round_trip: selected_state.and_then(|path| path.health.round_trip),
+            silence: silent_path.map(|path| now.saturating_duration_since(path.health.last_reply_or_start())),
             loss: loss.and_then(|loss| loss.meter.status(now)),
             encryption_required: context.encryption_required,
             rejected: rejected_paths(state, selected_id, &context, now),

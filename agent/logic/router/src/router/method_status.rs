@@ -3,7 +3,7 @@
 //! A *method* is the transport of these packets. The fastest is `fastdp`, the kernel's VXLAN. An *obstacle*
 //! is a NAT, a firewall or a network without UDP between two peers.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use weave_paths::{Method, Path, PathReport, Via};
 use weave_proto::PeerName;
@@ -12,11 +12,22 @@ use weave_proto::peer::Features;
 
 use super::Router;
 
+/// How long the last path to a reachable peer may be silent before the status says that there is none. VXLAN
+/// still carries packets if only the peer's agent has died, and that peer is unreachable by then.
+const MAX_SILENCE: Duration = Duration::from_secs(60);
+
 impl Router {
     /// Returns the method to a peer. Its reason names the obstacle, if that may keep the packets from
     /// `fastdp`.
     pub(super) fn method(&self, peer: PeerName, mtu: Option<u32>, now: Instant) -> Option<MethodStatus> {
-        let report = self.overlay.report(peer, now)?;
+        let mut report = self.overlay.report(peer, now)?;
+        if let Some(silence) = report.silence.filter(|&silence| silence >= MAX_SILENCE)
+            && self.topology.is_reachable(peer)
+        {
+            let reason = format!("no path has replied for {} s", silence.as_secs());
+            report =
+                PathReport { path: None, reason, encrypted: false, round_trip: None, loss: None, ..report };
+        }
         let is_fastest = report.path == Some(Path::direct(Method::FastDp));
         let mut status = method_status(report, mtu);
         status.obstacle = if is_fastest { None } else { self.topology.obstacle(peer) };
