@@ -208,8 +208,12 @@ fn long_status_names_keys_that_cannot_be_erased_until_they_are_renewed() {
         let pair = Pair::from_hosts(hosts)?;
         let status = || Ok(pair.hosts[0].try_weave(&["status"])?.stdout);
         lab.add_rules("block", BLOCK_TUNNEL_PORTS)?;
+        // The earlier packets may have taken the session of a duplicate link, whose keys are erased when it closes.
+        pause(LATE_PACKETS);
+        probe::send_udp(pair.one.ns(), pair.other.service(), b"lost")?;
         pause(OVERDUE_AFTER);
         until("the status warns", status, |status: &String| status.contains(WARNING))?;
+        ensure!(status()?.contains("packets do not reach the pods of 1 of 1 peers"), "{}", status()?);
 
         lab.remove_rules("block")?;
         eventually("packets pass", || probe::ping(pair.one.ns(), pair.other.ip()))?;
