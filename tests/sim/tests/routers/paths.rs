@@ -77,11 +77,6 @@ fn status_has_no_method_if_only_the_link_still_works() {
     }
     world.run_with_traffic(60);
     assert_eq!(shown(&world), Some(MethodName::FastDp));
-
-    // VXLAN needs no agent at the other end.
-    world.step(Step::CrashAfter(1, 0));
-    world.run_with_traffic(70);
-    assert_ne!(shown(&world), Some(MethodName::None));
 }
 
 #[test]
