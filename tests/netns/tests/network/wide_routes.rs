@@ -2,7 +2,7 @@
 
 use anyhow::{Result, ensure};
 use weave_netns::api_server::ApiServer;
-use weave_netns::{AgentOptions, Host, probe, run_in_lab};
+use weave_netns::{AgentOptions, Host, eventually, probe, run_in_lab};
 
 const WIDE_ROUTE: &str = "route add 10.0.0.0/8 via 172.30.0.254";
 const DEFAULT_RANGE: &str = "10.32.0.0/12";
@@ -31,7 +31,7 @@ fn confirmed_range_works_below_a_route_through_a_gateway() {
         two.wait_ready()?;
         two.wait_connected(&[&one])?;
         let (client, server) = (one.pod("client")?, two.pod("server")?);
-        probe::ping(client.ns(), server.address())?;
+        eventually("the pods reach each other", || probe::ping(client.ns(), server.address()))?;
         let status = one.status(&[])?.to_string();
         ensure!(!status.contains("10.0.0.0/8"), "{status}");
         Ok(())

@@ -87,6 +87,13 @@ impl Scene {
         for (name, connections) in [("first", 3), ("second", 1), ("third", 2)] {
             let spec = json!({ "nodeName": "a", "containers": [] });
             self.api.put("pods", json!({ "metadata": { "namespace": "lab", "name": name }, "spec": spec }));
+            // A node denies the packets of a pod that it does not know yet, and the log would show that.
+            let client = format!("lab/{name}");
+            for (host, server) in [(&self.a, "lab/web"), (&self.b, "lab/db")] {
+                eventually("the node knows both pods", || {
+                    host.weave(&["policy", "why", &client, server, "80"])
+                })?;
+            }
             let job = Pod::attach_with(&self.a, self.a.bare_pod(name)?, name, &same_address)?;
             same_address = format!(";IP={}", job.address());
             for server in [&self.web, &self.db].repeat(connections) {
