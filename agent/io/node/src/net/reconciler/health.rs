@@ -25,6 +25,8 @@ pub(super) struct Health {
     is_bridge_full: bool,
     complete_passes: u64,
     repairs: u64,
+    /// Whether the last observation has found the agent's nftables tables.
+    has_tables: bool,
     tables_lost_at: Option<Instant>,
 }
 
@@ -52,16 +54,22 @@ impl Health {
         self.complete_passes += 1;
     }
 
+    /// Notes whether the agent's tables have disappeared. Only another program deletes them, so this also counts in a pass for
+    /// the agent's own change.
+    pub(super) fn on_observation(&mut self, observed: &ObservedState) {
+        let has_tables = !observed.firewall.objects.is_empty();
+        if self.has_tables && !has_tables {
+            self.tables_lost_at = Some(Instant::now());
+        }
+        self.has_tables = has_tables;
+    }
+
     /// Logs steps before they are executed. Counts them as a repair if the last pass had left nothing to do.
-    pub(super) fn on_steps(&mut self, steps: &[Step], observed: &ObservedState) {
+    pub(super) fn on_steps(&mut self, steps: &[Step]) {
         if !self.is_applied {
             return log_steps(steps);
         }
         self.repairs += 1;
-        let are_tables_gone = observed.firewall.objects.is_empty();
-        if are_tables_gone {
-            self.tables_lost_at = Some(Instant::now());
-        }
         log_repair(steps);
     }
 

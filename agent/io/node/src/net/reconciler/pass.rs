@@ -167,7 +167,7 @@ impl Reconciler {
                 return Ok(self.finish(desired, &observed, plan, errors));
             }
 
-            self.health.on_steps(&plan.steps, &observed);
+            self.health.on_steps(&plan.steps);
             errors = self.kernel.execute(&plan.steps);
             attempt += 1;
         }
@@ -178,6 +178,7 @@ impl Reconciler {
         self.known.set_generation(self.read_generation());
         let observed = self.kernel.observe(desired, scope)?;
         self.update_watch_filter(desired);
+        self.health.on_observation(&observed);
         self.health.set_bridge_full(observed.is_bridge_full(desired.names));
         Ok(observed)
     }

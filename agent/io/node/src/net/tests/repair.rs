@@ -10,6 +10,7 @@ use crate::net::kernel::Kernel;
 use crate::net::observe::Scope;
 use crate::net::plan::plan;
 use crate::net::sysctl::{self, Sysctls};
+use crate::spec::NodeSpec;
 
 /// Changes of the agent's objects by another program.
 const DAMAGE: [&str; 46] = [
@@ -81,6 +82,23 @@ fn timed_deleted_tables_are_restored_because_of_the_kernels_notification() {
     times.sort();
     // Without the notification it would take half a second on average.
     ensure_at_most(Duration::from_millis(300), &format!("the median of {times:?}"), times[2]).unwrap();
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn deleted_tables_are_reported_although_an_own_change_restores_them() {
+    let _lab = lab();
+    let (host, _other) = two_hosts();
+    let node = host.node();
+    apply(&node, spec(1));
+    assert_eq!(node.health().tables_lost_at, None);
+    // The new MTU usually arrives before the pass that the kernel's notification schedules.
+    for mtu in 1400..1405 {
+        let start = Instant::now();
+        host.run("nft flush ruleset");
+        apply(&node, NodeSpec { mtu, ..spec(1) });
+        until("the loss is reported", || node.health().tables_lost_at, |lost_at| *lost_at > Some(start));
+    }
 }
 
 #[test]
