@@ -35,7 +35,12 @@ pub(super) fn no_path(peers: &OtherPeers<'_>) -> Option<Problem> {
     }
 
     let summary = format!("packets do not reach the pods of {} of {} peers", affected.len(), peers.len());
-    if_affected(ProblemKind::NoPath, summary, affected, None)
+    if_affected(
+        ProblemKind::NoPath,
+        summary,
+        affected,
+        Some("run `weave check`, which tests these paths and gives the next step"),
+    )
 }
 
 pub(super) fn unreachable_peers(names: &Names, status: &Status, peers: &OtherPeers<'_>) -> Option<Problem> {

@@ -305,6 +305,14 @@ fn packet_loss_is_a_problem_only_if_it_is_sustained() {
 }
 
 #[test]
+fn missing_path_has_a_next_step() {
+    let mut status = healthy();
+    status.router.peers[1].method.as_mut().unwrap().name = MethodName::None;
+    let [problem] = ProblemTracker::default().lines(&status, START).try_into().unwrap();
+    assert!(problem.remedy.as_ref().unwrap().starts_with("run `weave check`"), "{problem:?}");
+}
+
+#[test]
 fn advice_for_a_slow_path_names_only_the_blocked_port() {
     let mut status = healthy();
     status.router.peers[1].method.as_mut().unwrap().blocked = vec![MethodName::FastDp];
