@@ -189,6 +189,7 @@ fn has_only_silent_methods(path: &MethodStatus) -> bool {
 /// Returns what the agent knows about the path.
 fn path_reason(target: &Target) -> String {
     match &target.path {
+        Some(path) if !path.has_path() => format!("there is no path ({})", path.reason),
         Some(path) if path.reason.is_empty() => format!("by {}", path.name),
         Some(path) => format!("by {} ({})", path.name, path.reason),
         None => "there is no path".to_owned(),

@@ -146,6 +146,9 @@ fn silence_points_at_the_network_only_if_probes_are_lost() {
     assert!(probes_lost(MethodName::None, &["fastdp", "sleeve"]));
     assert!(!probes_lost(MethodName::Sleeve, &["fastdp"]));
     assert!(!probes_lost(MethodName::None, &[]));
+
+    let findings = outcome::evaluate(&USUAL, &target_by(MethodName::None, &[]), 1450, &silence);
+    assert_eq!(findings[0].reason, "there is no path (no reply for 9 s)");
 }
 
 #[test]
