@@ -113,8 +113,11 @@ impl Agents {
         for index in 0..self.hosts.len() {
             self.create_node(index)?;
         }
-        for index in 0..self.hosts.len() {
-            self.launch(index)?;
+        // The first agent waits only some seconds for the others, so the slow calls of kubectl come before.
+        let options: Vec<_> =
+            (0..self.hosts.len()).map(|index| self.options(index)).collect::<Result<_>>()?;
+        for (host, options) in self.hosts.iter().zip(&options) {
+            host.launch(options)?;
         }
         for host in &self.hosts {
             self.wait_ready(host, self.hosts.len())?;

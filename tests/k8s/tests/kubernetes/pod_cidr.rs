@@ -6,6 +6,7 @@ use weave_k8s::agents::Agents;
 use weave_k8s::cluster::manifest;
 use weave_k8s::wait::eventually;
 use weave_netns::program::Version;
+use weave_netns::wait::until;
 use weave_netns::{Host, run_in_lab};
 
 /// Writes the two ConfigMaps as kubeadm does.
@@ -77,6 +78,11 @@ fn mesh_takes_the_stated_pod_cidr_and_keeps_it() {
             settings.lines().any(|line| line.contains("10.244.0.0/16") && line.contains("cluster"));
         ensure!(has_source, "{settings}");
 
+        until(
+            "the Node names the mesh",
+            || agents.annotation("node1", "weave-net/universe"),
+            Option::is_some,
+        )?;
         first.stop_agent()?;
         empty_the_config_map(&agents)?;
         state_pod_cidrs(&agents, "10.1.0.0/16", "10.1.0.0/16")?;

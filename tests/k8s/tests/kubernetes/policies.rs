@@ -425,7 +425,7 @@ impl<'a> Network<'a> {
                 scope.spawn(|| connect(&self.clients[1])),
                 scope.spawn(|| repeat(&|round| self.change_policies_and_labels(round))),
             ];
-            let guests = (0..GUESTS).try_for_each(|number| self.check_guest(number));
+            let guests = (0..GUESTS).try_for_each(|number| self.check_guest(number).map(drop));
             is_ending.store(true, Ordering::Relaxed);
             threads
                 .into_iter()
@@ -435,7 +435,10 @@ impl<'a> Network<'a> {
         let report = denied.finish()?;
         ensure!(report.lost == report.sent, "denied packets arrived: {report:?}");
         // The last change is a single pod's, for which the agent updates only some elements of sets.
-        self.check_guest(GUESTS)?;
+        let guest = self.check_guest(GUESTS)?;
+        let verdict =
+            || Ok(node.try_weave(&["policy", "why", &guest.to_string(), &server.to_string()])?.code);
+        until("the server's node denies the deleted pod's address", verdict, |code| *code == Some(1))?;
 
         // After a restart, the agent compiles all policies again. It replaces the table if the kernel has another one.
         create_pod(self.cluster, 0, "last", &json!({}))?;
@@ -485,8 +488,9 @@ impl<'a> Network<'a> {
         kubectl.run(&["-n", NAMESPACE, "delete", "networkpolicy", &deleted]).map(drop)
     }
 
-    /// Creates a pod that may connect to servers if its number is even, and deletes it. The next one may get its address.
-    fn check_guest(&self, number: usize) -> Result<()> {
+    /// Creates a pod that may connect to servers if its number is even, and deletes it. Returns its address, which the next
+    /// one may get.
+    fn check_guest(&self, number: usize) -> Result<Ipv4Addr> {
         let (name, is_client) = (format!("guest{number}"), number.is_multiple_of(2));
         create_pod(self.cluster, 1, &name, &json!({"role": if is_client { "client" } else { "guest" }}))?;
         let guest = self.cluster.hosts[1].pod(&name)?;
@@ -498,9 +502,11 @@ impl<'a> Network<'a> {
             guest.with_control(client).ensure_dropped()?;
         }
         report_address(self.cluster, &guest)?;
+        let address = guest.address();
         guest.detach(&self.cluster.hosts[1])?;
         let delete = ["-n", NAMESPACE, "delete", "pod", &name, "--force", "--grace-period=0"];
-        self.cluster.plane.kubectl()?.run(&delete).map(drop)
+        self.cluster.plane.kubectl()?.run(&delete)?;
+        Ok(address)
     }
 
     /// The definition of ClusterNetworkPolicies is younger than the agents.

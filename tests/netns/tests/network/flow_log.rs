@@ -275,9 +275,11 @@ fn flows_name_workloads_and_policies_and_a_damaged_log_begins_again() {
         let db = deployed(&api, &b, "db", "1")?;
         let (old, new) = (deployed(&api, &a, "web", "1")?, deployed(&api, &a, "web", "2")?);
         let mut traffic = Traffic::default();
-        for web in [&old, &new] {
-            traffic.tcp(web.ns(), (db.address(), 5432).into(), "Deployment:web Deployment:db")?;
-        }
+        let (database, ends) = ((db.address(), 5432).into(), "Deployment:web Deployment:db");
+        traffic.tcp(new.ns(), database, ends)?;
+        // Once the node knows the workload of the new pod, it has received the old one, too.
+        wait_flows(&a, &["--namespace=lab"], &traffic.made)?;
+        traffic.tcp(old.ns(), database, ends)?;
         // The pod is gone before its connection is read.
         api.delete("pods", old.name());
         old.detach(&a)?;

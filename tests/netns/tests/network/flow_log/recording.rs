@@ -127,10 +127,12 @@ impl Scene {
             })?;
             Client::new(job.ns(), NODE_DNS)?.resolve("7.one.test")?;
             let address = dns::resolve_by_tcp(job.ns(), NODE_DNS, "7.two.test")?;
+            // The log learns of the job by another watch than the policies do.
+            self.traffic.made.extend(["a UDP 53", "a TCP 53"].map(|flow| (format!("Pod:{name} {flow}"), 1)));
+            wait_flows(&self.a, &[], &self.traffic.made)?;
             send_udp(job.ns(), (address, 443), b"?")?;
             self.end_job(job)?;
-            let flows = ["a UDP 53", "a TCP 53", "198.18.0.7 UDP 443 NetworkPolicy lab/confine"];
-            self.traffic.made.extend(flows.map(|flow| (format!("Pod:{name} {flow}"), 1)));
+            self.traffic.made.insert(format!("Pod:{name} 198.18.0.7 UDP 443 NetworkPolicy lab/confine"), 1);
         }
         Ok(())
     }
