@@ -144,7 +144,8 @@ fn check_reports_packet_loss_and_blames_nothing_else() {
         lab.add_rules("loss", "udp dport { 6783, 6785 } @th,64,8 < 0x40 numgen random mod 100 < 10 drop")?;
         for host in [a, b] {
             let (_, output) = check(host, &[])?;
-            ensure_row(&output, &["warning", "a <-> b", "packet loss", "% of the pings are lost"])?;
+            // By chance, so many more large pings can be lost that the text gives a figure for each size.
+            ensure_row(&output, &["warning", "a <-> b", "packet loss", "% of the pings", "are lost"])?;
             for wrong in
                 ["All is well", "large packets", "smaller packets", "slow method", "drops connections"]
             {
