@@ -48,6 +48,7 @@ fn portmap_and_bandwidth_work_after_the_shim() {
          ip -n {host} addr add 192.0.2.1/24 dev up0; ip -n {host} link set up0 up
          ip -n {out} addr add 192.0.2.2/24 dev up0; ip -n {out} link set up0 up"
     ));
+    node.host.wait_for_links();
     for version in CHAINED {
         let runtime = Runtime::new(&node, conflist(version));
         let pod = TempNetns::new();

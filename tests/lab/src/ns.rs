@@ -8,13 +8,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::thread;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 use crate::command::{self, Finished};
+use crate::wait::eventually;
 
 /// The folder in which `ip netns` stores the names.
-const NAMES: &str = "/run/netns";
+pub const NAMES: &str = "/run/netns";
 
 /// A network namespace. It is deleted when dropped, unless it is kept.
 #[derive(Debug)]
@@ -142,6 +143,24 @@ impl Netns {
     /// Returns whether a device exists.
     pub fn has_link(&self, link: &str) -> Result<bool> {
         Ok(self.finish(command::line(&format!("ip link show dev {link}")), "")?.success())
+    }
+
+    /// Waits until every veth and bridge that has a carrier can send.
+    ///
+    /// When one end of a veth is set up, a work queue of the kernel starts the other end, then its port, and then the bridge.
+    /// Until then, they drop all frames, and a lost ARP request is repeated only after a second. So call this for the namespace
+    /// of the end that was set up first, and for that of a bridge.
+    pub fn wait_for_links(&self) -> Result<()> {
+        eventually(&format!("the links of {} can send", self.name), || {
+            // A bridge that has never lost its carrier sends in the state UNKNOWN. A veth does not.
+            for (kind, ready) in [("veth", &["state UP"][..]), ("bridge", &["state UP", "state UNKNOWN"])] {
+                let links = self.ip(&format!("-o link show up type {kind}"))?;
+                for link in links.lines().filter(|link| link.contains("LOWER_UP")) {
+                    ensure!(ready.iter().any(|state| link.contains(state)), "{link}");
+                }
+            }
+            Ok(())
+        })
     }
 
     /// Returns the MAC address of a device.

@@ -42,6 +42,12 @@ impl TempNetns {
         self.0.move_thread_in().unwrap();
     }
 
+    /// See [`Netns::wait_for_links`].
+    #[track_caller]
+    pub fn wait_for_links(&self) {
+        self.0.wait_for_links().unwrap();
+    }
+
     /// Runs a command line (split at spaces), and returns whether it has succeeded.
     #[track_caller]
     pub fn succeeds(&self, line: &str) -> bool {

@@ -147,6 +147,7 @@ impl Lan {
             Self::NODE
         ))?;
         printer.ip_batch(&format!("addr add {}/24 dev eth0\nlink set eth0 up\n", PRINTER.ip()))?;
+        host.ns()?.wait_for_links()?;
         Ok(Self { _server: Server::start(&printer, "printer", PORT)?, printer })
     }
 }

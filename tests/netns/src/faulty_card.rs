@@ -58,6 +58,7 @@ impl FaultyCard {
             "link set {port} nomaster\nlink add card0 type veth peer name card1\n\
              link set card0 up\nlink set card1 master {BRIDGE} up\n"
         ))?;
+        underlay.wait_for_links()?;
         let mac = node.mac(UPLINK)?;
         let stop = Arc::new(AtomicBool::new(false));
         let forward = |from: &str, to: &str, is_sending: bool| -> Result<_> {

@@ -577,8 +577,8 @@ impl Host {
         node.ip_batch(&format!(
             "addr add {}/24 dev {UPLINK}\nlink set {UPLINK} up\nroute add default via {GATEWAY}\n",
             self.address()
-        ))
-        .map(drop)
+        ))?;
+        Netns::at(&Path::new(ns::NAMES).join(underlay), underlay)?.wait_for_links()
     }
 }
 
@@ -589,7 +589,7 @@ pub fn wire(one: &Host, other: &Host) -> Result<()> {
     for (node, host) in [(&left, one), (&right, other)] {
         node.ip_batch(&format!("addr add {}/24 dev {UPLINK}\nlink set {UPLINK} up\n", host.address()))?;
     }
-    Ok(())
+    left.wait_for_links()
 }
 
 fn last_lines(log: &str, count: usize) -> String {

@@ -83,6 +83,7 @@ impl ReferenceNode {
              route add default via 10.244.{number}.1\n\
              route add {UNIVERSE} via 10.244.{number}.1\n"
         ))?;
+        node.wait_for_links()?;
         Ok(ReferencePod { namespace, address })
     }
 }

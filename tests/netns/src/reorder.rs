@@ -64,6 +64,7 @@ impl ReorderingLink {
             "link add {near} type veth peer name {far}\nlink set {port} nomaster\n\
              link set {far} master {BRIDGE} up\nlink set {near} up\n"
         ))?;
+        underlay.wait_for_links()?;
         for (namespace, link) in [(&*node, UPLINK), (underlay, far.as_str())] {
             namespace.run(&format!("ethtool -K {link} tx off tso off gso off tx-udp-segmentation off"))?;
         }

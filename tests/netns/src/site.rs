@@ -176,7 +176,8 @@ fn connect(router: &Netns, host: &Netns, network: &str) -> Result<()> {
     let commands = format!(
         "addr add {network}.2/24 dev {UPLINK}\nlink set {UPLINK} up\nroute add default via {network}.1\n"
     );
-    host.ip_batch(&commands).map(drop)
+    host.ip_batch(&commands)?;
+    router.wait_for_links()
 }
 
 fn translate(router: &Netns, kind: Nat, node: Ipv4Addr) -> Result<()> {

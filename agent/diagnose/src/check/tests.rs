@@ -273,6 +273,7 @@ fn readable_packet_is_found_on_outer_devices_only() {
     host.ip("addr add 192.0.2.1/24 dev out");
     host.ip("link set out up");
     host.ip("link set far up");
+    host.wait_for_links();
     host.ip("neigh add 192.0.2.2 lladdr 02:00:00:00:00:02 dev out");
     host.inside(|| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

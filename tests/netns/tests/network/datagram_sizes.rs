@@ -107,6 +107,7 @@ fn add_outside(lab: &Lab, node: &Host) -> Result<Netns> {
     node.ns()?.ip_batch(&format!(
         "addr add 2001:db8:1::1/64 dev {UPLINK} nodad\nroute add ::/0 via 2001:db8:1::fe\n"
     ))?;
+    router.wait_for_links()?;
     Ok(outside)
 }
 

@@ -280,6 +280,7 @@ fn behind_nat(lab: &Lab, router: &Host, names: &[&str]) -> Result<Vec<Arc<Host>>
         ))?;
         hosts.push(host);
     }
+    outside.wait_for_links()?;
     Ok(hosts)
 }
 

@@ -57,6 +57,7 @@ fn plain_container(host: &Host) -> Result<Netns> {
     container.ip_batch(
         "link set eth0 up\naddress add 172.17.0.2/16 dev eth0\nroute add default via 172.17.0.1\n",
     )?;
+    node.wait_for_links()?;
     Ok(container)
 }
 

@@ -294,6 +294,7 @@ fn routed(lab: &Lab, path: PathKind, behavior: Router) -> Result<()> {
          route add 192.168.60.2/32 dev in0 mtu lock {ROUTED}\nroute add {} dev {UPLINK} mtu lock {ROUTED}\n",
         near.address()
     ))?;
+    node.wait_for_links()?;
     if behavior == Router::Silent {
         // These rules also prevent fragmentation.
         gateway.nft(&format!(

@@ -41,6 +41,7 @@ impl Lan {
         host.ns()?.ip(&format!("address add {node}{suffix} dev lan0"))?;
         ns.ip(&format!("address add {address}{suffix} dev lan0"))?;
         ns.ip("link set lan0 up")?;
+        host.ns()?.wait_for_links()?;
         Ok(Self { ns, node, service: (address, PORT).into() })
     }
 

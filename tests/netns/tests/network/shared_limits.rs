@@ -82,6 +82,7 @@ fn ensure_share_of_narrow_paths(host: &Host, busy: &Pod, quiet: &Pod) -> Result<
         router.name()
     ))?;
     router.ip("link set in0 up")?;
+    node.wait_for_links()?;
     let (own, mac) = (router.mac("in0")?, node.mac("out0")?);
     node.ip(&format!("neigh add {OUTSIDE6} dev out0 lladdr {}", weave_netns::ns::format_mac(own)))?;
     let (link, mut buffer) = (RawLink::listen(&router, "in0")?, [0; 2048]);

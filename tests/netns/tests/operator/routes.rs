@@ -93,6 +93,7 @@ fn page_reaches_a_printer_and_fixes_a_source_address() {
             .ip(&format!("link add office0 up type veth peer name eth0 netns {}", printer.name()))?;
         site.node.ns()?.ip("address add 192.168.7.1/24 dev office0")?;
         printer.ip_batch("link set eth0 up\naddress add 192.168.7.50/24 dev eth0\n")?;
+        site.node.ns()?.wait_for_links()?;
         let _printing = Server::start(&printer, "printer", 9100)?;
         let partner = Partner::start(lab)?;
         let web = container(&office, "default", "web")?;

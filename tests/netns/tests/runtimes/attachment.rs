@@ -213,6 +213,7 @@ fn pod_with_several_networks_replies_through_the_requested_one() {
         pod.ip_batch(
             "addr add 192.168.5.2/24 dev eth0\nlink set eth0 up\nroute add default via 192.168.5.1\n",
         )?;
+        node.wait_for_links()?;
         let call = |verb, interface, conf: &Value| {
             Call { interface, ..shim(&hosts[0], verb, &pod, conf) }.succeed(&node)
         };

@@ -17,7 +17,8 @@ fn add_network(lab: &Lab, pod: &Pod) -> Result<()> {
     let commands = "link set net1 up\n\
          addr add 192.168.22.2/24 dev net1\naddr add 2001:db8:22::2/64 dev net1 nodad\n\
          route prepend default via 192.168.22.1\nroute add ::/0 via 2001:db8:22::1 metric 1\n";
-    pod.ns().ip_batch(commands).map(drop)
+    pod.ns().ip_batch(commands)?;
+    lab.underlay().wait_for_links()
 }
 
 /// Sends a container's traffic into a tunnel with the routing rules of wg-quick, which override only default routes.

@@ -287,6 +287,7 @@ fn large_datagrams_pass_a_narrow_path_to_another_network() {
              addr add 198.51.100.1/24 dev far0\nroute add 2001:db8:2::2/127 dev far0 mtu lock 1280\n\
              route add 198.51.100.2/31 dev far0 mtu lock 1280\n",
         )?;
+        far.wait_for_links()?;
         router.sysctl("net.ipv4.ip_forward", "1")?;
         host.launch(&AgentOptions::founder(1, &[]).flag(PREFIX))?;
         host.wait_ready()?;

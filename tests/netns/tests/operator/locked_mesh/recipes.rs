@@ -16,6 +16,7 @@ fn lan_machine(node: &Host) -> Result<Netns> {
     node.ns()?.ip(&format!("link add office0 up type veth peer name eth0 netns {}", machine.name()))?;
     node.ns()?.ip("address add 192.168.178.9/26 dev office0")?;
     machine.ip_batch("link set eth0 up\naddress add 192.168.178.50/26 dev eth0\n")?;
+    node.ns()?.wait_for_links()?;
     Ok(machine)
 }
 

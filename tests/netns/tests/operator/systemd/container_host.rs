@@ -134,6 +134,7 @@ impl ContainerHost {
         behind.ip_batch(&format!(
             "address add {BEHIND}/24 dev eth0\nlink set eth0 up\nroute add default via 192.168.7.1\n"
         ))?;
+        server.wait_for_links()?;
         // The uplink has a new MAC address.
         self.neighbour.ns()?.ip("neighbour flush all")?;
 

@@ -52,6 +52,7 @@ impl Lab {
             self.run(side, &format!("ip addr add {}/24 dev {link}", self.outer_towards(side, one)));
             self.run(side, &format!("ip link set {link} up"));
         }
+        self.namespace(one).wait_for_links();
     }
 
     fn namespace(&self, side: Side) -> &TempNetns {

@@ -124,6 +124,7 @@ fn frames_from_an_unknown_port_are_dropped() {
         two.host.run(&format!("ip link set {name} addrgenmode none"));
         two.host.run(&format!("ip link set {name} master weave up"));
         stranger.run("ip link set eth0 up");
+        two.host.wait_for_links();
         stranger.run("ip address add 10.33.0.99/32 dev eth0");
         stranger.run("ip route add 10.33.0.0/16 dev eth0");
         stranger.run("ip neigh replace 10.33.0.1 lladdr 02:77:65:61:76:65 dev eth0 nud permanent");
@@ -144,6 +145,7 @@ fn a_broadcast_from_a_foreign_port_does_not_reach_the_node() {
     two.host.run(&format!("ip link add stray0 type veth peer name eth0 netns {}", stranger.name()));
     two.host.run("ip link set stray0 master weave up");
     stranger.run("ip link set eth0 up");
+    two.host.wait_for_links();
     stranger.run("ip address add 10.33.0.99/32 dev eth0");
     stranger.run("ip route add 10.33.0.0/16 dev eth0");
     stranger.run("ip neigh replace 10.33.0.1 lladdr ff:ff:ff:ff:ff:ff dev eth0 nud permanent");

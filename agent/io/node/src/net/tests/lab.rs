@@ -244,12 +244,7 @@ pub(crate) fn pod(host: &Host, node: &NodeNetwork, pod: &PodPort) -> Host {
     inside.run(&format!("ip route add default via {gateway} src {address}"));
     inside.run(&format!("ip neigh replace {gateway} lladdr {gateway_mac} dev eth0 nud permanent"));
     block_on(node.attach(pod.clone())).unwrap();
-    // The kernel enables the port a moment later. Until then the bridge drops what the port receives.
-    until(
-        "the port forwards",
-        || host.run(&format!("bridge link show dev {port}")),
-        |seen| seen.contains("state forwarding"),
-    );
+    host.wait_for_links();
     inside
 }
 
@@ -263,6 +258,7 @@ pub(crate) fn two_hosts() -> (Host, Host) {
         host.run("ip link set up0 up");
         host.run(&format!("ip route add default via 192.168.77.{other}"));
     }
+    one.wait_for_links();
     (one, two)
 }
 

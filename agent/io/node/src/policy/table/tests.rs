@@ -40,6 +40,7 @@ fn network() -> Network {
         end.run("ip link set eth0 up");
         end.run(&format!("ip route add default via 10.{net}.0.1"));
     }
+    router.wait_for_links();
     router.shell("echo 1 > /proc/sys/net/ipv4/ip_forward");
     Network { client, router, server }
 }
