@@ -4,7 +4,9 @@ use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_netns::api_server::ApiServer;
 use weave_netns::capture::Capture;
+use weave_netns::lab::OUTSIDE;
 use weave_netns::pair::BLOCK_TUNNEL_PORTS;
+use weave_netns::probe::{PORT, Server};
 use weave_netns::vm::{ACCOUNT, Architecture, Nic, Platform, Vm};
 use weave_netns::{Lab, eventually, run_in_lab};
 
@@ -27,11 +29,12 @@ fn vm_pods_communicate_on_arm64() {
 
 #[test]
 #[ignore = "needs a virtual machine: make test-vm"]
-fn vm_e1000_and_virtio_on_linux_6_1_carry_data_and_a_policy() {
+fn vm_e1000_and_virtio_on_linux_6_1_carry_data_a_route_and_a_policy() {
     run_in_lab(|lab| {
         check_nodes(lab, [amd64("trixie", Nic::E1000), amd64("bookworm", Nic::Virtio)], |nodes, server| {
             ensure!(nodes.two.run("uname -r")?.starts_with("6.1."));
             nodes.check_nics(server, [false, false])?;
+            nodes.check_routes()?;
             nodes.check_policy(server)
         })
     });
@@ -58,6 +61,7 @@ fn check_platform(lab: &Lab, architecture: Architecture) -> Result<()> {
         nodes.check_ipsec(server)?;
         nodes.check_methods(server)?;
         nodes.check_runtime("crun", server).context("a pod of crun")?;
+        nodes.check_routes()?;
         nodes.check_policy(server)
     })
 }
@@ -289,6 +293,8 @@ impl Nodes<'_> {
                 self.fetch("SCTP", server)?;
                 let peers = status(&self.one)?["router"]["peers"].clone();
                 ensure!(peers[1]["method"]["name"] == method, "{peers}");
+                // A fetch can have so few, large packets that its flow never counts as busy.
+                self.echo(server)?;
                 ensure!(
                     self.cached_packets()? > cached_before,
                     "{}",
@@ -328,6 +334,25 @@ impl Nodes<'_> {
             {runtime} run client"
             ))
             .map(drop)
+    }
+
+    /// Sends the outbound traffic of both pods through one node, and then through the other.
+    fn check_routes(&self) -> Result<()> {
+        let _partner = Server::start(self.lab.underlay(), "partner", PORT)?;
+        for exit in [&self.one, &self.two] {
+            let data = json!({ "routes.yaml": format!("- {{to: default, via: [{}]}}", exit.name()) });
+            self.api.put("configmaps", json!({ "metadata": { "name": "weave-net-routes" }, "data": data }));
+            for (vm, pod) in [(&self.one, "client"), (&self.two, "server")] {
+                eventually(&format!("the partner sees {pod} as {}", exit.name()), || {
+                    let socat = format!("socat -t 20 - TCP:{OUTSIDE}:{PORT},connect-timeout=5 < /dev/null");
+                    let greeting = vm.run(&format!("{IP} netns exec {pod} {socat}"))?;
+                    ensure!(greeting.contains(&format!(" {}:", exit.address())), "{greeting}");
+                    Ok(())
+                })?;
+            }
+        }
+        self.api.delete("configmaps", "weave-net-routes");
+        Ok(())
     }
 
     fn check_policy(&self, server: &str) -> Result<()> {
