@@ -37,15 +37,27 @@ fn observe_except(netfilter: &Netlink, skipped: &[Set]) -> Result<ObservedRulese
         }
     }
 
-    if !observed.objects.is_empty() {
-        for set in Set::ALL.into_iter().filter(|set| !skipped.contains(set)) {
-            // Desired elements have no counts, so a count would make equal elements differ.
-            let without_count = |element| RawElement { count: None, ..element };
-            let found = elements(netfilter, set.id())?;
-            observed.sets.insert(set, found.into_iter().map(without_count).collect());
-        }
+    // Tables that were deleted between two of these lists would otherwise count as merely changed.
+    if observed.objects.is_empty() || !has_tables(netfilter)? {
+        return Ok(ObservedRuleset::default());
+    }
+
+    for set in Set::ALL.into_iter().filter(|set| !skipped.contains(set)) {
+        // Desired elements have no counts, so a count would make equal elements differ.
+        let without_count = |element| RawElement { count: None, ..element };
+        let found = elements(netfilter, set.id())?;
+        observed.sets.insert(set, found.into_iter().map(without_count).collect());
     }
     Ok(observed)
+}
+
+fn has_tables(netfilter: &Netlink) -> Result<bool, KernelError> {
+    for table_family in TABLE_FAMILIES {
+        if !list(netfilter, kind::TABLE, table_family, &[TABLE])?.is_empty() {
+            return Ok(true);
+        }
+    }
+    Ok(false)
 }
 
 /// Reads the counters of dropped packets.

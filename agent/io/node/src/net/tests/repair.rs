@@ -2,9 +2,11 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
+use weave_kernel::Netlink;
 use weave_lab::wait::ensure_at_most;
 
 use super::lab::*;
+use crate::firewall;
 use crate::net::desired;
 use crate::net::kernel::Kernel;
 use crate::net::observe::Scope;
@@ -98,6 +100,28 @@ fn deleted_tables_are_reported_although_an_own_change_restores_them() {
         host.run("nft flush ruleset");
         apply(&node, NodeSpec { mtu, ..spec(1) });
         until("the loss is reported", || node.health().tables_lost_at, |lost_at| *lost_at > Some(start));
+    }
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn tables_that_are_deleted_while_they_are_read_count_as_missing() {
+    let _lab = lab();
+    let host = Host::new();
+    let netfilter = host.inside(Netlink::open_netfilter).unwrap();
+    let count_objects = || firewall::observe::observe(&netfilter).unwrap().objects.len();
+    for _ in 0..20 {
+        for family in ["inet", "bridge"] {
+            host.run(&format!("nft add table {family} weave; add chain {family} weave one"));
+        }
+        let all = count_objects();
+        std::thread::scope(|scope| {
+            let flush = scope.spawn(|| host.run("nft flush ruleset"));
+            while !flush.is_finished() {
+                let found = count_objects();
+                assert!(found == all || found == 0, "{found} of {all} objects");
+            }
+        });
     }
 }
 
