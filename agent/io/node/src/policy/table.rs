@@ -33,6 +33,8 @@ pub struct PolicyTable {
     /// The table's content after the last change, plus any openings that the kernel has refused: see
     /// [`Self::add_openings`]. `None` if unknown.
     applied: Option<Ruleset>,
+    /// Whether [`Self::apply`] has overwritten a change by another program, which [`Self::restore`] has yet to report.
+    has_overwritten_change: bool,
 }
 
 /// What was needed to make the kernel's table equal to a ruleset.
@@ -88,7 +90,11 @@ impl PolicyTable {
     /// # Errors
     /// Returns an error if the netlink socket cannot be opened.
     pub fn open() -> io::Result<Self> {
-        Ok(Self { netfilter: Netlink::open(NETLINK_NETFILTER)?, applied: None })
+        Ok(Self {
+            netfilter: Netlink::open(NETLINK_NETFILTER)?,
+            applied: None,
+            has_overwritten_change: false,
+        })
     }
 
     /// Makes the kernel enforce a ruleset, in one transaction. The first call changes nothing if the kernel
@@ -101,10 +107,18 @@ impl PolicyTable {
         if applied == desired {
             return Ok(TableUpdate::Unchanged);
         }
-        match nftables::difference(applied, desired) {
-            Some(transaction) => self.change(&transaction, desired)?,
-            None => self.replace(desired)?,
+        if let Some(transaction) = nftables::difference(applied, desired) {
+            match self.send_changes(&transaction) {
+                Ok(()) => {
+                    self.applied = Some(desired.clone());
+                    return Ok(TableUpdate::Written);
+                }
+                Err(error) => tracing::warn!(%error, "replacing the policy table after a failed change"),
+            }
         }
+        // The new table leaves no trace of what another program has done to the old one.
+        self.has_overwritten_change |= matches!(self.is_in_kernel(applied), Ok(false));
+        self.replace(desired)?;
         Ok(TableUpdate::Written)
     }
 
@@ -146,13 +160,15 @@ impl PolicyTable {
     }
 
     /// Restores the table if another program has changed it. Does nothing while its content is unknown.
+    /// The result is also [`TableUpdate::Written`] if [`Self::apply`] has restored it since the last call.
     ///
     /// # Errors
     /// Returns an error if the table cannot be read or replaced. Its content is unknown then, so the next
     /// [`Self::apply`] compares it again.
     pub fn restore(&mut self) -> io::Result<TableUpdate> {
         let Some(applied) = self.applied.take() else { return Ok(TableUpdate::Unchanged) };
-        self.adopt_or_replace(&applied)
+        let update = self.adopt_or_replace(&applied)?;
+        Ok(if std::mem::take(&mut self.has_overwritten_change) { TableUpdate::Written } else { update })
     }
 
     /// Returns whether the kernel has the table, with any content.
@@ -244,17 +260,9 @@ impl PolicyTable {
         Ok(denials)
     }
 
-    /// Sends the transaction that leads to `desired`. Replaces the tables if the kernel refuses it.
-    fn change(&mut self, transaction: &[Vec<u8>], desired: &Ruleset) -> io::Result<()> {
+    fn send_changes(&self, transaction: &[Vec<u8>]) -> io::Result<()> {
         // The kernel would not reply to an empty transaction.
-        let sent =
-            if Batch::has_changes(transaction) { self.netfilter.transaction(transaction) } else { Ok(()) };
-        if let Err(error) = sent {
-            tracing::warn!(%error, "replacing the policy table after a failed change");
-            return self.replace(desired);
-        }
-        self.applied = Some(desired.clone());
-        Ok(())
+        if Batch::has_changes(transaction) { self.netfilter.transaction(transaction) } else { Ok(()) }
     }
 
     fn replace(&mut self, desired: &Ruleset) -> io::Result<()> {

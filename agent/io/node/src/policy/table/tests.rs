@@ -260,10 +260,26 @@ fn a_restart_changes_nothing_and_changes_of_others_are_repaired() {
         assert_eq!(table.restore().unwrap(), TableUpdate::Written, "{change}");
         assert_eq!(table.restore().unwrap(), TableUpdate::Unchanged, "{change}");
     }
-    // A change that the kernel refuses leads to a new table.
-    network.router.run("nft delete table inet weave_policy");
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn deleted_table_is_reported_although_an_own_change_restores_it() {
+    let _lab = lab();
+    let network = network();
+    let mut table = network.table();
+    table.apply(&only_port_80()).unwrap();
+    // The kernel refuses the first change. The second one needs a new table anyway.
+    let with_multicast = Ruleset { multicast_range: Some("10.1.0.0/24".parse().unwrap()), ..isolated() };
+    for ruleset in [isolated(), with_multicast] {
+        network.router.run("nft flush ruleset");
+        table.apply(&ruleset).unwrap();
+        assert!(table.is_in_kernel(&ruleset).unwrap());
+        assert_eq!(table.restore().unwrap(), TableUpdate::Written);
+        assert_eq!(table.restore().unwrap(), TableUpdate::Unchanged);
+    }
     table.apply(&isolated()).unwrap();
-    assert_eq!(table.restore().unwrap(), TableUpdate::Unchanged);
+    assert_eq!(table.restore().unwrap(), TableUpdate::Unchanged, "an own replacement is reported");
 }
 
 #[test]
