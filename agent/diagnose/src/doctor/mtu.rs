@@ -29,13 +29,21 @@ pub(super) fn check(node: &Node) -> Vec<Finding> {
     }
 
     let mut narrow_paths = Vec::new();
+    let mut lossy_paths = Vec::new();
     for (name, path) in &paths {
         if let Some(path_mtu) = path.mtu
             && path.name.has_full_mtu()
             && path_mtu + MTU_TOLERANCE < mtu
         {
-            narrow_paths.push((path_mtu, name));
+            match path.sustained_loss() {
+                Some(loss) => lossy_paths.push(format!("{name} ({loss})")),
+                None => narrow_paths.push((path_mtu, name)),
+            }
         }
+    }
+    if narrow_paths.is_empty() && !lossy_paths.is_empty() {
+        let reason = format!("packet loss makes the measurement unreliable: {}", lossy_paths.join(", "));
+        return vec![Finding::skipped(CHECK, reason)];
     }
     let Some((smallest, name)) = narrow_paths.into_iter().min() else {
         return vec![Finding::ok(CHECK, format!("the network carries the pods' packets of {mtu} bytes"))];

@@ -5,6 +5,7 @@ use std::{fs, io};
 
 use serde_json::json;
 use tempfile::TempDir;
+use weave_proto::local::status::LossStatus;
 use weave_status::samples::sample;
 
 use super::*;
@@ -57,6 +58,24 @@ fn assert_fixed(node: &Node, check: fn(&Node) -> Vec<Finding>, severity: Severit
     finding.fix.as_ref().unwrap().apply().unwrap();
     let found = check(node);
     assert!(found.iter().all(|finding| finding.severity == Severity::Ok), "{found:?}");
+}
+
+#[test]
+fn mtu_is_not_blamed_on_a_path_that_loses_small_packets_too() {
+    let finding_with = |lost, sustained| {
+        let mut status = sample();
+        status.node.mtu = Some(1450);
+        let method =
+            status.router.peers[1].method.insert(status.router.connections[0].method.clone().unwrap());
+        method.round_trip_us = Some(100);
+        method.mtu = Some(1300);
+        method.loss = Some(LossStatus { probes: 200, lost, sustained });
+        let (_dir, node) = node(&[]);
+        mtu::check(&Node { agent: AgentState::Responding(Box::new(status)), ..node }).remove(0)
+    };
+    assert!(finding_with(0, false).remedy.unwrap().starts_with("raise the MTU"));
+    let lossy = finding_with(40, true);
+    assert!(lossy.text.ends_with("node2 (20 %)") && lossy.remedy.is_none(), "{lossy:?}");
 }
 
 #[test]
