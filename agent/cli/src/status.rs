@@ -142,7 +142,7 @@ fn summary(agent: &AgentClient, mut status: Status, screen: Option<Screen>) -> S
         return overview::render(status, others, screen, unix_time());
     }
     status.problems.extend(others.warning(&status));
-    render::text(&status, View::Summary)
+    render::summary(&status, others.gap.as_deref())
 }
 
 /// Prints one line per group and member: a pod of this node, or another node with members.

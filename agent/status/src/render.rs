@@ -18,11 +18,10 @@ use weave_proto::local::status::Status;
 use weave_proto::{Nickname, PeerName};
 
 use self::lists::{connections, ipam, peers, targets};
-use self::summary::summary;
 
 pub use self::container_list::{allocations, containers, ps, ps_table, with_prefix};
 pub use self::pointer::{PointerError, value_at};
-pub use self::summary::{health_text, since_text};
+pub use self::summary::{health_text, since_text, summary};
 pub use self::table::{Table, clean, pad};
 
 /// The reserved container ID of the node's own address.
@@ -44,7 +43,7 @@ pub enum View {
 
 pub fn text(status: &Status, view: View) -> String {
     match view {
-        View::Summary => summary(status),
+        View::Summary => summary(status, None),
         View::Targets => targets(status),
         View::Connections => connections(status),
         View::Peers => peers(status),

@@ -49,9 +49,10 @@ impl Summary {
     }
 }
 
-pub(super) fn summary(status: &Status) -> String {
+/// Returns the summary. `other_nodes` says whose problems it does not cover.
+pub fn summary(status: &Status, other_nodes: Option<&str>) -> String {
     let mut out = Summary::default();
-    add_problems(status, &mut out);
+    add_problems(status, other_nodes, &mut out);
     out.line("Version", &status.version);
     out.line("Ready", &readiness(status));
     out.empty_line();
@@ -71,7 +72,7 @@ pub(super) fn summary(status: &Status) -> String {
 }
 
 /// Adds one line per problem. For a ready node without any, adds a line that says so.
-fn add_problems(status: &Status, out: &mut Summary) {
+fn add_problems(status: &Status, other_nodes: Option<&str>, out: &mut Summary) {
     for ProblemStatus { severity, since, summary, detail, remedy, .. } in &status.problems {
         let label = match severity {
             Severity::Error => "Error",
@@ -88,6 +89,9 @@ fn add_problems(status: &Status, out: &mut Summary) {
     }
     if status.problems.is_empty() && status.is_ready() {
         out.0 += &format!("No problems: {}.\n", health_text(status));
+    }
+    if let Some(text) = other_nodes {
+        out.line("OtherNodes", text);
     }
     if !out.0.is_empty() {
         out.empty_line();

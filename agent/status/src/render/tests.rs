@@ -74,7 +74,7 @@ fn control_trust_names_invitations_only_while_locked() {
     for locked in [true, false] {
         let mut status = sample();
         status.membership = Some(Arc::new(MembershipStatus { locked, ..MembershipStatus::default() }));
-        assert_eq!(summary(&status).contains("only invited nodes can join"), locked);
+        assert_eq!(summary(&status, None).contains("only invited nodes can join"), locked);
     }
 }
 

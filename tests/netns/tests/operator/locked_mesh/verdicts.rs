@@ -38,6 +38,15 @@ fn status_of_the_admin_node_names_a_member_with_a_warning() {
 
 #[test]
 #[ignore = "needs root: make test"]
+fn status_in_a_pipe_says_if_it_does_not_cover_other_nodes() {
+    run_in_lab(|lab| {
+        let [_hub, shop] = lab.locked_mesh(["hub", "shop"], &[])?;
+        wait_output(&shop, &["status"], "OtherNodes: the status on the admin node includes their problems")
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
 fn namesake_is_reported_and_does_not_get_the_dns_name() {
     run_in_lab(|lab| {
         let [hub, app] = lab.locked_mesh(["hub", "app"], &[])?;
