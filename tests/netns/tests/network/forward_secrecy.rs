@@ -14,8 +14,9 @@ use weave_netns::capture::Capture;
 use weave_netns::host::UPLINK;
 use weave_netns::pair::{BLOCK_TUNNEL_PORTS, PASSWORD, PathKind};
 use weave_netns::probe::{self, Flow};
+use weave_netns::program::Version::Released;
 use weave_netns::wait::{pause, until};
-use weave_netns::{Host, Pair, eventually, run_in_lab};
+use weave_netns::{AgentOptions, Host, Pair, eventually, run_in_lab};
 
 const EPOCH: Duration = Duration::from_secs(120);
 /// For how long replaced keys still decrypt late packets, and two ticks of the agent.
@@ -166,20 +167,43 @@ fn ensure_only_new_packets_are_revealed(pair: &Pair, old: &Recording) -> Result<
     Ok(())
 }
 
+/// Records packets, and then makes the agents negotiate a new session while they keep their control connection.
+fn record_and_end_session(pair: &Pair) -> Result<Recording> {
+    let old = Recording::take(pair)?;
+    pair.hosts[1].ns()?.ip("link del weave-tun")?;
+    until("another session is in use", || Ok(Recording::take(pair)?.indices), |new| *new != old.indices)?;
+    Ok(old)
+}
+
 #[test]
 #[ignore = "needs root: make test STAGE=long"]
 fn long_memory_does_not_decrypt_an_earlier_session() {
     run_in_lab(|lab| {
         let pair = Pair::new(lab, PathKind::Sleeve)?;
-        let old = Recording::take(&pair)?;
-        // The agents negotiate a new session, and keep their control connection.
-        pair.hosts[1].ns()?.ip("link del weave-tun")?;
-        until(
-            "another session is in use",
-            || Ok(Recording::take(&pair)?.indices),
-            |new| *new != old.indices,
-        )?;
+        let old = record_and_end_session(&pair)?;
         ensure_only_new_packets_are_revealed(&pair, &old)
+    });
+}
+
+/// The control of the test above: 0.5.0 exports all keys from its control connection, and the search finds that secret.
+#[test]
+#[ignore = "needs an older release: make test-system STAGE=long"]
+fn long_memory_of_0_5_decrypts_an_earlier_session() {
+    run_in_lab(|lab| {
+        let hosts = vec![lab.host("a")?, lab.host("b")?];
+        for (host, peer) in [(&hosts[0], &hosts[1]), (&hosts[1], &hosts[0])] {
+            host.install(Released, Released)?;
+            host.launch(&AgentOptions::founder(2, &[peer]).flags(&[PASSWORD]))?;
+        }
+        let pair = Pair::from_hosts(hosts)?;
+        // By then, a duplicate link has closed.
+        pause(LATE_PACKETS);
+        pair.wait_path_alive(PathKind::Sleeve)?;
+        let old = record_and_end_session(&pair)?;
+        pause(LATE_PACKETS);
+        let secrets = old.secrets_in(&pair.hosts[0])?;
+        ensure!(secrets.contains("the exporter secret of TLS"), "the search finds only {secrets:?}");
+        Ok(())
     });
 }
 
