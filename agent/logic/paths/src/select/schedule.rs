@@ -214,8 +214,9 @@ pub(crate) const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(180);
 /// Minimum interval between two probes for the size of a path.
 pub(crate) const SIZE_PROBE_INTERVAL: Duration = Duration::from_millis(150);
 
-/// How often the size in use is confirmed on a path with traffic.
-pub(crate) const VERIFY_INTERVAL: Duration = Duration::from_secs(5);
+/// How often the size in use is confirmed on a path with traffic. The test takes 1.5 s if it fails. So a black
+/// hole ends before TCP's retransmission after 6.2 s, instead of stalling connections until the one after 12.6 s.
+pub(crate) const VERIFY_INTERVAL: Duration = Duration::from_secs(4);
 
 /// How often the size in use is confirmed on a path without traffic.
 pub(crate) const VERIFY_INTERVAL_IDLE: Duration = Duration::from_secs(60);

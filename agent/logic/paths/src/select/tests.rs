@@ -476,6 +476,18 @@ fn mtu_follows_a_path_that_shrinks_and_grows() {
     assert_eq!(sim.mtu(), Some(8900), "a larger device limit is used");
 }
 
+/// On a LAN, TCP's fifth retransmission comes after 6.2 s, and the next one only after 12.6 s.
+#[test]
+fn mtu_falls_before_the_fifth_retransmission_of_tcp() {
+    for tenths in 100..160 {
+        let mut sim = Simulation::with(&[FASTDP]);
+        sim.run(Duration::from_millis(100) * tenths);
+        sim.open.insert((PEER, FASTDP), 1250);
+        sim.run(Duration::from_millis(5_700));
+        assert!(sim.mtu() <= Some(1250), "after {tenths} tenths of a second: {:?}", sim.mtu());
+    }
+}
+
 #[test]
 fn mtu_follows_a_path_that_shrinks_again_during_the_search() {
     for delay in 0..20 {

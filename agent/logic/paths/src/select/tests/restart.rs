@@ -152,7 +152,7 @@ fn peer_keeps_its_path_while_its_agent_is_down_and_after() {
 #[test]
 fn restart_of_the_peer_at_any_moment_keeps_the_mtu() {
     const STEP: Duration = Duration::from_millis(100);
-    // The size is verified every 5 s with traffic, and after 45 to 75 s without.
+    // The size is verified every 4 s with traffic, and after 45 to 75 s without.
     let busy = (50..105).map(|steps| (true, STEP * steps));
     let idle = (40..80).map(|seconds| (false, secs(seconds)));
     for (has_traffic, start) in busy.chain(idle) {
