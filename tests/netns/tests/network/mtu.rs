@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::host::UPLINK;
 use weave_netns::probe::{self, Flow, Probe};
-use weave_netns::wait::{ensure_at_most, throughout};
+use weave_netns::wait::{ensure_at_most, pause, throughout};
 use weave_netns::{
     AgentOptions, Family, Host, HostOptions, Lab, Pair, PathKind, Pod, eventually, in_both_families,
     run_in_lab,
@@ -20,6 +20,8 @@ const RUN: Duration = Duration::from_millis(500);
 /// Smallest MTU of IPv6 (RFC 8200).
 const SMALL: u32 = 1280;
 const JUMBO: u32 = 9000;
+/// Time between two of QUIC's searches for a larger MTU.
+const QUIC_SEARCH_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Returns how many bytes a path adds to a pod's packet. With QUIC, the search for the largest packet is not exact, and
 /// starts again at 1200 bytes if the path's MTU has shrunk.
@@ -146,10 +148,19 @@ fn underlay_mtu_change_is_followed_with_sleeve() {
     run_in_lab(|lab| changes(lab, PathKind::Sleeve));
 }
 
-/// The MTU must grow before the end of the search that QUIC starts five seconds after the drop. The next one is ten minutes later.
 #[test]
 #[ignore = "needs root: make test"]
-fn timed_underlay_mtu_change_is_followed_with_quic() {
+fn underlay_mtu_drop_is_followed_with_quic() {
+    run_in_lab(|lab| {
+        let (pair, flow) = shrink_under_a_flow(lab, PathKind::Quic)?;
+        flow.finish_without_loss(11)?;
+        pair.ensure_methods([PathKind::Quic.method(); 2])
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test STAGE=long"]
+fn long_underlay_mtu_change_is_followed_with_quic() {
     run_in_lab(|lab| changes(lab, PathKind::Quic));
 }
 
@@ -178,15 +189,24 @@ fn pod_mtu_follows_the_uplink_although_no_path_changes() {
     });
 }
 
-fn changes(lab: &Lab, path: PathKind) -> Result<()> {
+fn ensure_connected_for_a_while(pair: &Pair) -> Result<()> {
+    throughout(RUN, "the pods connect", || probe::ping(pair.one.ns(), pair.other.address()))
+}
+
+/// Starts a flow, lowers the underlay's MTU, and waits until the pods have adapted.
+fn shrink_under_a_flow(lab: &Lab, path: PathKind) -> Result<(Pair, Flow)> {
     let pair = Pair::new(lab, path)?;
     let flow = Flow::tcp(pair.one.ns(), pair.other.service(), INTERVAL)?;
-    let run = || throughout(RUN, "the pods connect", || probe::ping(pair.one.ns(), pair.other.address()));
-    run()?;
+    ensure_connected_for_a_while(&pair)?;
     set_underlay_mtu(lab, &pair, SMALL)?;
     // Running pods keep the MTU of their interfaces. Their node sends them ICMP errors.
     wait_largest_packet(&pair, path, SMALL)?;
     pair.transfer(1 << 20)?;
+    Ok((pair, flow))
+}
+
+fn changes(lab: &Lab, path: PathKind) -> Result<()> {
+    let (pair, flow) = shrink_under_a_flow(lab, path)?;
     set_underlay_mtu(lab, &pair, JUMBO)?;
     let expected = JUMBO - overhead_of_pods(path);
     // The devices get their new MTU one after the other. A search in that time may end too low, and is repeated after 30 s.
@@ -202,6 +222,9 @@ fn changes(lab: &Lab, path: PathKind) -> Result<()> {
         Ok(pod)
     };
     let (new, far) = (jumbo_pod(&pair.hosts[0], "new")?, jumbo_pod(&pair.hosts[1], "far")?);
+    if path == PathKind::Quic {
+        pause(QUIC_SEARCH_INTERVAL);
+    }
     eventually("a jumbo frame arrives", || {
         probe::ping_sized(new.ns(), far.address(), JUMBO - overhead(path).end())
     })?;
@@ -209,7 +232,7 @@ fn changes(lab: &Lab, path: PathKind) -> Result<()> {
         probe::ping_sized(pair.one.ns(), pair.other.address(), SMALL)
     })?;
     pair.transfer(1 << 20)?;
-    run()?;
+    ensure_connected_for_a_while(&pair)?;
     flow.finish_without_loss(11)?;
     pair.ensure_methods([path.method(); 2])
 }
