@@ -65,6 +65,12 @@ impl Batch {
         self.delete_table(table_family, name);
     }
 
+    /// Deletes all rules of a table, and keeps its other objects. Creates the table if it does not exist.
+    pub fn flush_table(&mut self, table_family: TableFamily, name: &str) {
+        self.push(kind::TABLE, table_family, name, |_| {});
+        self.push(DELETE_RULE, table_family, name, |_| {});
+    }
+
     /// Creates a table, and deletes an existing one with the same name. `elements` returns the elements of a
     /// set.
     pub fn replace_table<'a, I>(&mut self, table: &Table, elements: impl Fn(&str) -> I)

@@ -4,17 +4,23 @@
 //!   test packet ──> early ──> the chains of other programs ──> late ──> dropped
 //! ```
 //! If only `early` counts a packet, another program has dropped it. No test packet reaches a pod or a socket.
+//!
+//! When a base chain is deleted, the kernel drops the packets in all queues of netfilter. So while the first packets
+//! of containers can wait in one, a finished table only loses its rules, and [`remove_finished_tables`] deletes it later.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use weave_kernel::Netlink;
-use weave_kernel::nftables::count_of;
+use weave_kernel::nftables::{count_of, list};
 use weave_nftables::uapi::NF_IP_PRI_NAT_SRC;
 use weave_nftables::{
-    BaseHook, Batch, Chain, Element, Field, Hook, IpFamily, Rule, Table, TableFamily, octets,
+    BaseHook, Batch, Chain, Element, Field, Hook, IpFamily, Rule, Table, TableFamily, kind, octets,
 };
+
+use super::elements::HOLD_TABLE;
 
 /// The tables of the reconciler, of `weave check` and of `weave doctor`, which may test at the same time.
 pub(crate) const PROBE_TABLE: &str = "weave_probe";
@@ -95,10 +101,45 @@ pub(crate) fn outside_address(family: IpFamily) -> IpAddr {
     }
 }
 
+/// Deletes the tables that only lost their rules at the end of their tests, unless packets can still wait in a queue.
+pub(crate) fn remove_finished_tables(netfilter: &Netlink) -> io::Result<()> {
+    for name in [PROBE_TABLE, CHECK_TABLE, DOCTOR_TABLE] {
+        let is_finished =
+            has_object(netfilter, kind::TABLE, name)? && !has_object(netfilter, kind::RULE, name)?;
+        if is_finished && !can_packets_wait(netfilter)? {
+            let mut batch = Batch::new();
+            batch.delete_table_if_exists(TableFamily::Inet, name);
+            netfilter.transaction(&batch.finish())?;
+        }
+    }
+    Ok(())
+}
+
+/// Appends the removal of a table, or only that of its rules if packets can wait in a queue.
+fn clear_table(netfilter: &Netlink, batch: &mut Batch, name: &str) {
+    // In case of doubt the rules go, and the table follows later.
+    if can_packets_wait(netfilter).unwrap_or(true) {
+        batch.flush_table(TableFamily::Inet, name);
+    } else {
+        batch.delete_table_if_exists(TableFamily::Inet, name);
+    }
+}
+
+fn can_packets_wait(netfilter: &Netlink) -> io::Result<bool> {
+    has_object(netfilter, kind::TABLE, HOLD_TABLE)
+}
+
+fn has_object(netfilter: &Netlink, kind: u16, table: &str) -> io::Result<bool> {
+    let objects = list(netfilter, kind, TableFamily::Inet, &[table]).map_err(io::Error::other)?;
+    Ok(!objects.is_empty())
+}
+
 /// The table, which is removed when this is dropped.
 pub(crate) struct HookCounters<const TESTS: usize> {
     netfilter: Netlink,
     name: &'static str,
+    /// The values that the counters had before the tests. Those of a table that was not deleted go on counting.
+    earlier: BTreeMap<&'static str, u64>,
 }
 
 impl<const TESTS: usize> HookCounters<TESTS> {
@@ -125,16 +166,22 @@ impl<const TESTS: usize> HookCounters<TESTS> {
         }
 
         let table = Table { table_family: TableFamily::Inet, name, counters, sets: Vec::new(), chains };
-        let mut batch = Batch::new();
-        batch.replace_table(&table, |_| std::iter::empty::<&Element>());
-
         let netfilter = Netlink::open_netfilter().map_err(io::Error::other)?;
+        let mut batch = Batch::new();
+        clear_table(&netfilter, &mut batch, name);
+        batch.extend_table(&table, |_| std::iter::empty::<&Element>());
         netfilter.transaction(&batch.finish())?;
-        Ok(Self { netfilter, name })
+
+        let mut created = Self { netfilter, name, earlier: BTreeMap::new() };
+        for counter in table.counters {
+            created.earlier.insert(counter, created.count(counter)?);
+        }
+        Ok(created)
     }
 
     fn count(&self, counter: &str) -> io::Result<u64> {
-        count_of(&self.netfilter, self.name, counter).map_err(io::Error::other)
+        let total = count_of(&self.netfilter, self.name, counter).map_err(io::Error::other)?;
+        Ok(total.saturating_sub(self.earlier.get(counter).copied().unwrap_or(0)))
     }
 
     /// Waits up to [`TIMEOUT`] for a packet of the last test, and returns [`Self::verdicts`]. The caller must
@@ -175,7 +222,7 @@ impl<const TESTS: usize> HookCounters<TESTS> {
 impl<const TESTS: usize> Drop for HookCounters<TESTS> {
     fn drop(&mut self) {
         let mut removal = Batch::new();
-        removal.delete_table_if_exists(TableFamily::Inet, self.name);
+        clear_table(&self.netfilter, &mut removal, self.name);
         if let Err(error) = self.netfilter.transaction(&removal.finish()) {
             tracing::debug!(%error, table = self.name, "cannot remove a temporary table");
         }

@@ -17,6 +17,7 @@ use super::forward_probe;
 use super::kernel::Kernel;
 use crate::firewall::advice::Blockage;
 use crate::firewall::foreign::{self, FilterHook, ForeignChain};
+use crate::firewall::hook_counters::remove_finished_tables;
 use crate::spec::NodeSpec;
 
 mod findings;
@@ -102,6 +103,9 @@ impl ForeignFirewalls {
 
     /// Probes whether packets are dropped, if that may have changed. Accepts them if the operator allows it.
     pub(super) fn update(&mut self, kernel: &mut Kernel, spec: &NodeSpec) {
+        if let Err(error) = remove_finished_tables(&kernel.netfilter) {
+            tracing::debug!(%error, "cannot remove the empty table of an earlier probe");
+        }
         let chains = match foreign_chains(kernel) {
             Ok(chains) => chains,
             Err(error) => {

@@ -3,6 +3,7 @@
 mod apply;
 mod foreign;
 mod guard;
+mod held_packets;
 mod icmp;
 mod idle;
 pub(crate) mod lab;
