@@ -88,8 +88,10 @@ impl EventLoop {
         inbox: Inbox,
         batches: mpsc::Sender<Batch>,
         pods: mpsc::Sender<PodAddress>,
-        status: status_publisher::StatusPublisher,
+        mut status: status_publisher::StatusPublisher,
     ) -> Self {
+        // Other tasks may run before the first turn, and would take the empty status for the state of this peer.
+        status.publish_before_start(&router, Instant::now());
         Self {
             router,
             inbox,

@@ -191,6 +191,12 @@ impl StatusPublisher {
         self.schedule.note_update(now, begun.elapsed(), remaining);
     }
 
+    /// Like [`Self::publish`], but does not delay the first update of the running event loop.
+    pub(super) fn publish_before_start(&mut self, router: &Router, now: Instant) {
+        self.publish(router, now);
+        self.schedule = Schedule::new();
+    }
+
     /// Publishes the current addresses, but keeps the last lists of peers and problems.
     pub(super) fn publish_addresses(&mut self, router: &Router, now: Instant) {
         let mut status = self.collector.collect_local(router, now);

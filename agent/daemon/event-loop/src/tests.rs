@@ -145,6 +145,21 @@ async fn event_loop_answers_requests_for_the_complete_status() {
     assert!(last.problems.iter().any(|problem| problem.summary.contains("lists no peers")));
 }
 
+#[test]
+fn status_has_the_universe_and_the_port_before_the_event_loop_runs() {
+    let me = Identity::generate(PeerUid(1)).unwrap();
+    let (publisher, status) = publisher(&me);
+    let (events, reports, new_pods) = (mpsc::channel(1).1, mpsc::unbounded_channel().1, mpsc::channel(1).1);
+    let inbox = Inbox { inputs: mpsc::channel(1).1, events, reports, new_pods };
+    let _event_loop =
+        EventLoop::new(router(&me, &[]), inbox, mpsc::channel(1).0, mpsc::channel(1).0, publisher);
+
+    let status = status.borrow();
+    assert!(status.ipam.as_ref().is_some_and(|ipam| ipam.universe.is_some()));
+    assert_eq!(status.router.port, 6783);
+    assert!(!status.is_ready());
+}
+
 #[tokio::test]
 async fn announced_pods_are_sent_and_received_through_the_event_loop() {
     let (inputs, requests) = mpsc::channel(8);
