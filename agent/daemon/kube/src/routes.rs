@@ -98,11 +98,19 @@ impl Cluster {
             return None;
         }
 
-        let ipv6_range = context.status.borrow().node.ipv6_range;
-        let parsed = parse(cache.objects.as_ref()?.get(NAME), [self.range].into_iter().chain(ipv6_range));
+        let pod_cidrs = [self.range].into_iter().chain(self.ipv6_pod_cidr(context));
+        let parsed = parse(cache.objects.as_ref()?.get(NAME), pod_cidrs);
         let error = parsed.as_ref().err().map(|error| format!("correct the ConfigMap {NAME}: {error}"));
         feed.report(error.as_deref());
         parsed.ok()
+    }
+
+    /// Derives the IPv6 pod CIDR. The status has it only once the bridge does, which may be after the routes
+    /// are read.
+    fn ipv6_pod_cidr(&self, context: &AgentContext) -> Option<Cidr> {
+        let joined = context.status.borrow().ipam.as_ref().and_then(|ipam| ipam.universe);
+        let founded = context.founding.as_ref().map(|founding| weave_ipam::universe_id(self.range, founding));
+        self.ipv6_prefix?.range(self.range, joined.or(founded)).map(Cidr::from)
     }
 }
 

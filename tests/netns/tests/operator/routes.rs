@@ -403,6 +403,29 @@ fn routes_of_a_cluster_apply_after_a_reboot_without_its_api_server() {
 }
 
 #[test]
+#[ignore = "needs root: make test"]
+fn starting_agent_of_a_cluster_refuses_a_route_into_the_ipv6_pod_cidr() {
+    for prefix in ["fd00:6::/64", "auto"] {
+        run_in_lab(|lab| {
+            let server = ApiServer::start(lab)?;
+            let data = json!({"routes.yaml": "- {to: 'fd00::/8', via: [node]}"});
+            server.put("configmaps", json!({"metadata": {"name": "weave-net-routes"}, "data": data}));
+            let node = lab.host("node")?;
+            let mut flags = server.add_node(&node)?;
+            flags.push(format!("--ipv6-prefix={prefix}"));
+
+            node.launch(
+                &AgentOptions { flags, ..AgentOptions::default() }.secret("Vn3pQe8sXk1dWz6tRb9mYf2hLc7gJa4u"),
+            )?;
+            node.wait_not_ready("overlaps")?;
+            node.stop_agent()?;
+            node.relaunch()?;
+            node.wait_not_ready("overlaps")
+        });
+    }
+}
+
+#[test]
 #[ignore = "needs an older release: make test-system"]
 fn agent_of_the_last_release_blocks_the_first_route_and_reads_later_ones() {
     run_in_lab(|lab| {
