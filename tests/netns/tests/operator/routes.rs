@@ -197,6 +197,27 @@ fn refused_and_repeated_commands_change_nothing() {
 
 #[test]
 #[ignore = "needs root: make test"]
+fn ipv6_pod_cidr_and_routes_cannot_overlap_in_either_order() {
+    run_in_lab(|lab| {
+        let [admin, _hub] = lab.locked_mesh(["admin", "hub"], &[])?;
+        let add = words("route add fd00::/8 --via hub");
+        admin.weave(&add)?;
+        let settings = || Ok::<_, anyhow::Error>(admin.status(&[])?["membership"]["settings"].take());
+        let before = settings()?;
+        for line in ["set ipv6-prefix=auto", "set ipv6-prefix=fd00:6::/64"] {
+            admin.ensure_fails(&words(line), "would overlap with the route to fd00::/8")?;
+        }
+        ensure!(settings()? == before, "the settings have changed");
+
+        admin.weave(&words("route remove fd00::/8"))?;
+        admin.weave(&words("route add 2001:db8:7::/64 --via hub"))?;
+        admin.weave(&words("set ipv6-prefix=auto"))?;
+        admin.ensure_fails(&add, "overlaps with the pod CIDR fd")
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
 fn revoked_exit_node_breaks_the_route_and_its_namesake_gets_no_role() {
     run_in_lab(|lab| {
         let [admin, hub] = lab.locked_mesh(["admin", "hub"], &[])?;

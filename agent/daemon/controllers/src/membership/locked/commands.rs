@@ -168,6 +168,7 @@ impl MemberCommands {
         {
             let has_ipv6 = self.inviter.status.borrow().node.ipv6_range.is_some();
             shared::check_changes(&list.settings.value, &changes, has_ipv6).map_err(invalid)?;
+            self.check_new_prefix(list, &changes)?;
         }
         self.change(Change::Set(changes)).await
     }

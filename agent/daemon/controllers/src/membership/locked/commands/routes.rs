@@ -3,11 +3,14 @@
 use std::sync::Arc;
 
 use weave_members::ChangeError;
+use weave_proto::Cidr;
+use weave_proto::ipv6::Ipv6Prefix;
 use weave_proto::local::control::Failure;
 use weave_proto::local::members::MembersAnswer;
 use weave_proto::peer::members::{Change, MemberList};
 use weave_proto::routes::{Destination, Route, SETTING};
 use weave_routes::{RouteError, RouteList, stored};
+use weave_settings::table::{IPV6_PREFIX, Values};
 
 use super::{MemberCommands, invalid, refused};
 use crate::routes::support;
@@ -19,7 +22,7 @@ impl MemberCommands {
         let (list, before) = self.editable_routes()?;
         stored::check_members(&route, &list).map_err(invalid)?;
         let after = before.with(route).map_err(invalid)?;
-        let ipv6_range = self.inviter.status.borrow().node.ipv6_range;
+        let ipv6_range = self.settings.network.ipv6_prefix.and_then(|prefix| self.ipv6_pod_cidr(prefix));
         after
             .check_pod_cidrs([self.settings.network.range].into_iter().chain(ipv6_range))
             .map_err(invalid)?;
@@ -58,6 +61,26 @@ impl MemberCommands {
             return Err(refused(RouteError::NeedsLock));
         }
         self.change(Change::Unlock).await
+    }
+
+    /// Refuses a new IPv6 prefix whose pods would be in the destination of a route.
+    pub(super) fn check_new_prefix(&self, list: &MemberList, changes: &Values) -> Result<(), Failure> {
+        let Some(text) = changes.get(IPV6_PREFIX.name) else { return Ok(()) };
+        // `off` and an empty value name no prefix.
+        let Ok(prefix) = text.parse() else { return Ok(()) };
+
+        match stored::read(list).map_err(refused)?.check_pod_cidrs(self.ipv6_pod_cidr(prefix)) {
+            Err(RouteError::PodCidr { network, pod_cidr }) => Err(invalid(format!(
+                "with ipv6-prefix={text}, the pod CIDR {pod_cidr} would overlap with the route to {network}: \
+                 choose another prefix, or narrow that route first"
+            ))),
+            result => result.map_err(invalid),
+        }
+    }
+
+    fn ipv6_pod_cidr(&self, prefix: Ipv6Prefix) -> Option<Cidr> {
+        let universe = self.inviter.status.borrow().ipam.as_ref().and_then(|ipam| ipam.universe);
+        prefix.range(self.settings.network.range, universe).map(Cidr::from)
     }
 
     /// Returns the present member list and its routes.
