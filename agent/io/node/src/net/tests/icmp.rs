@@ -11,19 +11,21 @@ use super::lab::*;
 use crate::firewall::DropReason;
 
 const TOO_BIG: (u8, u8) = (3, 4);
+/// The MTU that the errors name. Some kernels learn none below 1280 bytes.
+const PATH_MTU: u32 = 1300;
 
 fn octets(address: &str) -> [u8; 4] {
     address.parse::<Ipv4Addr>().unwrap().octets()
 }
 
-/// Returns an error for `to` about its echo reply to `about`, which has the identifier 1. It names the MTU 576.
+/// Returns an error for `to` about its echo reply to `about`, which has the identifier 1.
 fn error((type_u8, code_u8): (u8, u8), to: &str, about: &str) -> Vec<u8> {
     let mut quote = Vec::new();
     PacketBuilder::ipv4(octets(to), octets(about), 64)
         .icmpv4_echo_reply(1, 1)
         .write(&mut quote, &[])
         .unwrap();
-    let kind = Icmpv4Type::Unknown { type_u8, code_u8, bytes5to8: 576_u32.to_be_bytes() };
+    let kind = Icmpv4Type::Unknown { type_u8, code_u8, bytes5to8: PATH_MTU.to_be_bytes() };
     [&etherparse::Icmpv4Header::with_checksum(kind, &quote).to_bytes()[..], &quote].concat()
 }
 
@@ -108,6 +110,6 @@ fn errors_about_own_packets_arrive_also_through_services() {
     until(
         "the other pod lowers its MTU",
         || other_pod.run("ip route get 10.33.0.2"),
-        |seen| seen.contains("mtu 576"),
+        |seen| seen.contains(&format!("mtu {PATH_MTU}")),
     );
 }
