@@ -20,8 +20,10 @@ unpack() {
     rm -rf "${folder:?}" && mkdir -p "$apt/lists/partial" "$apt/archives/partial" "$folder/root"
     printf 'Types: deb\nURIs: %s\nSuites: %s\nComponents: main\nSigned-By: %s\n' \
         "$url" "$suite" /usr/share/keyrings/debian-archive-keyring.gpg > "$apt/debian.sources"
+    # apt takes dpkg's locks in the folder of the status file. With a file of its own, a download can run beside others.
+    touch "$apt/status"
     options=(-o Dir::Etc::SourceList="$apt/debian.sources" -o Dir::Etc::SourceParts=- -o Dir::State::Lists="$apt/lists"
-        -o Dir::State::status=/dev/null -o Dir::Cache::Archives="$apt/archives" -o Dir::Cache::PkgCache=
+        -o Dir::State::status="$apt/status" -o Dir::Cache::Archives="$apt/archives" -o Dir::Cache::PkgCache=
         -o Dir::Cache::SrcPkgCache= -o APT::Sandbox::User=root)
     [ -z "${ARCHITECTURE:-}" ] || options+=(-o APT::Architecture="$ARCHITECTURE" -o APT::Architectures="$ARCHITECTURE")
     apt-get "${options[@]}" -qq update < /dev/null || fail "cannot read the package lists of $suite from $url"

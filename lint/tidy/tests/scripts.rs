@@ -1,4 +1,4 @@
-//! Tests the scripts that select the tests of a target, and that check its prerequisites.
+//! Tests the scripts that select the tests of a target, and that check and fetch its prerequisites.
 
 #![expect(clippy::unwrap_used, reason = "tests stop at the first error")]
 
@@ -88,6 +88,26 @@ fn other_output_directory_of_cargo_is_refused() {
     let output = bash(script, env!("CARGO"));
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && errors.contains("and not /elsewhere"), "{output:?}");
+}
+
+#[test]
+#[ignore = "needs apt: make test-system"]
+fn downloads_of_debian_packages_can_run_side_by_side() {
+    // The mirror is a folder with one package. A hook starts the second download while the first holds its locks.
+    let script = r#"set -e; export work=$(mktemp -d); trap 'rm -r $work' EXIT
+        lists=$work/mirror/dists/suite/main/binary-$(dpkg --print-architecture)
+        mkdir -p $work/package/DEBIAN $lists; echo unpacked > $work/package/file
+        printf 'Package: sample\nVersion: 1\nArchitecture: all\n' | tee $work/package/DEBIAN/control > $lists/Packages
+        dpkg-deb --build $work/package $work/mirror/sample.deb > /dev/null 2>&1
+        stat -c $'Filename: sample.deb\nSize: %s' $work/mirror/sample.deb >> $lists/Packages
+        echo SHA256: $(sha256sum $work/mirror/sample.deb | cut -d' ' -f1) >> $lists/Packages
+        echo '. tests/netns/debian.sh; mirror() { echo copy:$work/mirror; }; unpack suite $work/$1 sample' > $work/fetch
+        echo 'Acquire::AllowInsecureRepositories true; APT::Get::AllowUnauthenticated true;' | tee $work/first.conf > $work/second.conf
+        echo "APT::Install::Pre-Invoke { \"cd '$PWD' && APT_CONFIG=$work/second.conf bash $work/fetch second\"; };" >> $work/first.conf
+        APT_CONFIG=$work/first.conf bash $work/fetch first
+        cat $work/{first,second}/root/file"#;
+    let output = bash(script, "test");
+    assert!(output.status.success() && output.stdout == b"unpacked\nunpacked\n", "{output:?}");
 }
 
 /// Runs `.github/free-disk.sh` for a target that needs 10 GiB, and prints how many SDKs remain. A script stands
