@@ -66,8 +66,7 @@ impl Features {
     pub const BEHIND_NAT: Self = Self(1 << 15);
     /// The peer has dialled one of its links by TCP. Only advertisements have this bit.
     pub const USES_TCP: Self = Self(1 << 16);
-    /// The peer links with all peers, even in a large mesh. Only advertisements have this bit.
-    pub const KEEPS_LINKS: Self = Self(1 << 17);
+    // Bit 17 is retired, and must not be reused.
     /// Serves the names of containers in [`DEFAULT_DOMAIN`](super::settings::DEFAULT_DOMAIN).
     pub const DEFAULT_DOMAIN: Self = Self(1 << 18);
     /// Keeps a link across NAT or over TCP although it carries no packet for half a minute.
@@ -83,13 +82,16 @@ impl Features {
     /// link, too. Two peers with this flag exchange no [`SessionOffer`](super::SessionOffer) on their link.
     pub const RENEWAL: Self = Self(1 << 23);
 
-    /// What every agent since 0.2.0 has. An agent without these features is refused.
+    /// What every agent has, and sends. Peers refuse a [`Hello`](super::Hello) without these features. Only
+    /// that check may test them, because a stored peer keeps the features of its last advertisement.
     pub const REQUIRED: Self = Self::CHECKPOINTS
         .with(Self::NEWS)
         .with(Self::DIRECTORY)
         .with(Self::QUERIES)
         .with(Self::LABELS)
-        .with(Self::INTRODUCTIONS);
+        .with(Self::INTRODUCTIONS)
+        .with(Self::QUIET)
+        .with(Self::ROUTES);
 
     /// Returns the union of both sets.
     #[must_use]

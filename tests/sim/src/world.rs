@@ -253,8 +253,6 @@ pub struct World {
     links: BTreeMap<u64, Link>,
     /// How each machine is connected. All are public by default.
     pub access: fn(NodeIndex) -> Access,
-    /// Selects the agents that have no quiet links, like those of 0.2.0.
-    pub is_old_release: fn(NodeIndex) -> bool,
     quiet_ends: BTreeSet<LinkId>,
     /// When a machine behind NAT has last sent to an address.
     nat_flows: BTreeMap<(NodeIndex, SocketAddr), Instant>,
@@ -289,7 +287,6 @@ impl World {
             machines: Vec::new(),
             links: BTreeMap::new(),
             access: |_| Access::Public,
-            is_old_release: |_| false,
             quiet_ends: BTreeSet::new(),
             nat_flows: BTreeMap::new(),
             hostile: None,
@@ -562,10 +559,7 @@ impl World {
             machine.take_successor_key(key(at, machine.wiped));
         }
         let mut config = machine.config(at, range);
-        config.members.is_enabled = !(self.is_old_release)(at);
-        if !(self.is_old_release)(at) {
-            config.topology.features = config.topology.features.with(Features::QUIET);
-        }
+        config.members.is_enabled = true;
         if (self.access)(at).has_ipv6_firewall() {
             config.topology.targets.extend(machine.targets.iter().filter_map(sites::ipv6_target));
         }

@@ -168,7 +168,6 @@ impl Connector {
 
     /// Takes this peer's new features, which say whether it is behind NAT or a firewall, or uses TCP.
     pub(crate) fn set_own_features(&mut self, features: Features) {
-        self.sparse.set_observed_features(features);
         self.is_hidden = is_hidden(features);
         self.addresses.end_rests();
         self.invalidate();

@@ -93,14 +93,16 @@ fn common_version(one: HelloSide<'_>, other: HelloSide<'_>) -> Result<WireVersio
     Err(Refusal { code: RefusalCode::Version, text })
 }
 
-/// Refuses the releases before 0.2.0. A hello names no release, but only these lack a required feature.
+/// Refuses the releases before 0.6.0. A hello names no release, but only these lack a required feature.
+///
+/// The refused agent shows the text unchanged in its own status, so the text must make sense on both nodes.
 fn check_release(side: HelloSide<'_>) -> Result<(), Refusal> {
     if side.hello.features.has(Features::REQUIRED) {
         return Ok(());
     }
     let text = format!(
-        "{side} runs weave 0.1.0 or a preview of it, which cannot be in one mesh with 0.3.0 or later; update all nodes \
-         to the release 0.2.0 first, and previews to 0.1.0 before that"
+        "{side} runs a release of weave before 0.6.0, which cannot be in one mesh with 0.7.0 or later; upgrade \
+         all nodes to 0.6.0 first"
     );
     Err(Refusal { code: RefusalCode::Version, text })
 }

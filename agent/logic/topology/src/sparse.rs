@@ -15,8 +15,7 @@
 //!   those that others dial. Above [`MAX_SPARE_LINKS`], it closes some.
 //!
 //! Across a NAT, a link is needed while pods have traffic, and holes are punched only for such a link.
-//! `topology/idle_links.rs` closes it afterwards. None of these rules applies to an agent of 0.2.0 if it or
-//! this peer has [`Features::KEEPS_LINKS`].
+//! `topology/idle_links.rs` closes it afterwards.
 //!
 //! Each peer dials only its own random *sample* of the peers, and of the targets. So a peer that is lost or
 //! starts is dialled by about [`SAMPLE_SIZE`] others, however many there are. An attempt at an unreachable
@@ -69,8 +68,6 @@ pub(crate) struct Sparse {
     me: PeerName,
     /// Whether this peer has [`Features::SPARSE`].
     is_enabled: bool,
-    /// Whether the last [`Self::set_observed_features`] had [`Features::KEEPS_LINKS`].
-    keeps_links: bool,
     /// The number of peers with the feature that are reachable or still searched for.
     sparse_peers: usize,
     /// The number of addresses of the targets.
@@ -91,7 +88,6 @@ impl Sparse {
         Self {
             me,
             is_enabled: configured.has(Features::SPARSE),
-            keeps_links: false,
             sparse_peers: 0,
             target_count: 0,
             sample: Sample::new(salt, now),
@@ -101,11 +97,6 @@ impl Sparse {
             circle: Vec::new(),
             pace: DialPace::new(now),
         }
-    }
-
-    /// Takes this peer's features after its links have shown whether it is behind NAT or a firewall.
-    pub(crate) const fn set_observed_features(&mut self, features: Features) {
-        self.keeps_links = features.has(Features::KEEPS_LINKS);
     }
 
     /// Returns the number of addresses of the targets at the last [`Self::update`].
@@ -239,12 +230,7 @@ impl Sparse {
 
     /// Returns whether these rules apply to a peer with these features.
     pub(crate) const fn applies_to(&self, features: Features) -> bool {
-        let keeps_link = self.keeps_links || features.has(Features::KEEPS_LINKS);
-        // Agents of 0.2.0, which lack the feature `QUIET`, need a link with each peer behind NAT. Without
-        // one, their pods wait until VXLAN has failed.
-        let is_old_agent = !features.has(Features::QUIET);
-        let is_exempt = keeps_link && is_old_agent;
-        self.is_large() && features.has(Features::SPARSE) && !is_exempt
+        self.is_large() && features.has(Features::SPARSE)
     }
 
     /// Returns whether the packets of pods need a link with a peer.

@@ -182,14 +182,11 @@ fn addresses_stay_unique_and_all_peers_end_with_one_ring() {
 }
 
 #[test]
-fn addresses_stay_unique_with_quiet_links_and_old_agents() {
+fn addresses_stay_unique_with_quiet_links() {
     for seed in seeds(4) {
         println!("seed {seed}");
         let mut world = World::with_founders(NODES + 1, 5, seed);
         world.access = |node| if node == 0 { Access::Public } else { Access::ForwardedPorts };
-        if seed % 2 == 1 {
-            world.is_old_release = |node| node % 2 == 1;
-        }
         run(world, seed);
     }
 }

@@ -122,7 +122,7 @@ fn pods_start_soon_after_all_nodes_are_replaced_at_once() {
     }
 }
 
-/// Agents of 0.1.0 remove the founders alone. Their checkpoint has a higher number than that of the real mesh.
+/// A node that is cut off removes the founders alone. Its checkpoint has a higher number than that of the real mesh.
 #[test]
 fn node_that_has_taken_the_range_alone_gives_in_to_the_larger_mesh() {
     for (seed, restarts_mesh) in (0..8).zip([false, true].into_iter().cycle()) {
@@ -440,9 +440,6 @@ fn run_history(seed: u64, has_nats: bool) {
     let mut cluster = Cluster::new(range, rng.random_range(1..=4), GRACE_PERIOD, seed);
     if has_nats {
         cluster.world.access = |node| if node % 4 == 0 { Access::Public } else { Access::ForwardedPorts };
-        if seed % 3 == 2 {
-            cluster.world.is_old_release = |node| node % 3 == 1;
-        }
     }
     cluster.run(5);
     for event in 0..EVENTS_PER_HISTORY {

@@ -116,12 +116,13 @@ impl Router {
         ))
     }
 
-    /// Warns of agents that this one refuses as too old. They can stay in the mesh through a neighbour of
-    /// 0.2.0.
+    /// Warns of agents that this one refuses as too old. They can stay in the mesh through a neighbour that
+    /// still accepts them.
     fn release_warning(&self) -> Option<String> {
         let old = self.reachable_peers().find(|peer| !peer.features.has(Features::REQUIRED))?;
         Some(format!(
-            "{} runs weave 0.1.0, which does not work in one mesh with this version: update all such nodes to 0.2.0",
+            "{} runs a release of weave before 0.6.0, which does not work in one mesh with this one: upgrade all nodes to \
+             0.6.0 first",
             old.nickname
         ))
     }

@@ -29,18 +29,16 @@ fn versions_must_overlap() {
 }
 
 #[test]
-fn agent_from_before_the_last_release_is_told_where_to_update() {
-    // An agent of 0.1.0 has these features.
-    let features =
-        Features::QUERIES.with(Features::CHECKPOINTS).with(Features::NEWS).with(Features::DIRECTORY);
-    let old = Hello { features, ..hello(2) };
-    let refusal = check(&hello(1), &old).unwrap_err();
-    assert_eq!(refusal.code, RefusalCode::Version);
-    assert!(
-        refusal.text.contains("(host2) runs") && refusal.text.contains("release 0.2.0 first"),
-        "{}",
-        refusal.text
-    );
+fn hello_without_a_required_feature_is_refused() {
+    // These bits are in every hello of 0.6.0, which in turn needs them from its peers.
+    let bits = [5, 6, 7, 9, 12, 14, 19, 22].map(|bit| 1 << bit);
+    assert_eq!(Features::REQUIRED, Features(bits.iter().sum()));
+    for bit in bits {
+        let old = Hello { features: Features(!bit), ..hello(2) };
+        let refusal = check(&hello(1), &old).unwrap_err();
+        assert_eq!(refusal.code, RefusalCode::Version);
+        assert!(refusal.text.contains("(host2) runs"), "{}", refusal.text);
+    }
 }
 
 #[test]

@@ -15,7 +15,6 @@ use super::obstacles::Translation;
 use crate::Direction;
 use crate::demand::is_hidden;
 use crate::links::Link;
-use crate::sparse::MIN_LINKS;
 use crate::subnets::{is_same_family, is_same_subnet};
 
 impl Topology {
@@ -56,23 +55,7 @@ impl Topology {
         if self.links.in_use().any(|link| link.is_tcp() && link.direction == Direction::Outbound) {
             features = features.with(Features::USES_TCP);
         }
-        if is_hidden(features) && self.must_link_with_old_agents() {
-            features = features.with(Features::KEEPS_LINKS);
-        }
         features
-    }
-
-    /// Returns whether the mesh has agents of 0.2.0 that need a link with this hidden peer. Without one,
-    /// their pods wait until VXLAN has failed.
-    fn must_link_with_old_agents(&self) -> bool {
-        // A peer with several neighbours in its own network is a node in a cloud, not a remote machine. VXLAN
-        // reaches it from that network, so old agents there need no link.
-        if self.untranslated_links().count() >= MIN_LINKS {
-            return false;
-        }
-        // Agents of 0.2.0 lack the feature `QUIET`.
-        let has_old_agents = self.peers.saved.expected().any(|peer| !peer.features.has(Features::QUIET));
-        has_old_agents && self.connector.dials_all(self.peers.saved.expected().count())
     }
 
     /// Returns the links on which the neighbour sees this peer at its own address.

@@ -15,12 +15,9 @@ use crate::subnets::is_global;
 use crate::{ComparedLinks, LinkId, Output, Watch};
 
 impl Topology {
-    /// Returns whether an obstacle or the internet is between this peer and another, and both can keep an
-    /// idle link.
+    /// Returns whether an obstacle or the internet is between this peer and another.
     pub fn is_quiet(&self, peer: PeerName) -> bool {
-        self.has_feature(self.me(), Features::QUIET)
-            && self.has_feature(peer, Features::QUIET)
-            && (self.obstacle(peer).is_some() || self.is_in_other_network(peer))
+        self.obstacle(peer).is_some() || self.is_in_other_network(peer)
     }
 
     /// Returns whether the link with a peer is taken to cross the internet. Both ends must have public

@@ -8,7 +8,7 @@
 use std::time::Instant;
 
 use weave_proto::PeerName;
-use weave_proto::peer::{Features, Reachability, RoutedBody};
+use weave_proto::peer::{Reachability, RoutedBody};
 
 use super::Topology;
 use crate::{LinkId, Output, PortState, Watch};
@@ -35,11 +35,10 @@ impl Topology {
         self.finish_update(now);
     }
 
-    /// Starts the port test of a new link, if it leaves the subnet and its peer has [`Features::QUIET`],
-    /// which agents of 0.2.0 lack.
+    /// Starts the port test of a new link, if it leaves the subnet.
     pub(super) fn start_port_test(&mut self, id: LinkId) {
         let Some(link) = self.links.by_id(id) else { return };
-        if link.leaves_subnet() && link.hello.features.has(Features::QUIET) {
+        if link.leaves_subnet() {
             self.outputs.push_back(Output::Watch(id, Watch::TestPort));
         }
     }

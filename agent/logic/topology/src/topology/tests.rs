@@ -1,6 +1,7 @@
 mod answers;
 mod introductions;
 mod reachability;
+mod releases;
 mod signatures;
 mod tcp;
 mod vxlan_source;

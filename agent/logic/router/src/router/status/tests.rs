@@ -33,7 +33,9 @@ fn wrong_lists_of_founders_cause_a_warning() {
 
 #[test]
 fn outdated_agent_behind_a_neighbour_causes_a_warning() {
-    for (features, is_warned) in [(Features::REQUIRED, false), (Features::DIRECTORY, true)] {
+    for (features, is_warned) in
+        [(Features::REQUIRED, false), (Features(Features::REQUIRED.0 & !Features::ROUTES.0), true)]
+    {
         let (mut router, now) = (seeded(&[1], &[]), Instant::now());
         let (link, key, addr) = (LinkId(2), PeerKey([2; 32]), ([192, 0, 2, 2], 6783).into());
         let hello = Hello { name: name(2), ..router.topology.hello().clone() };
@@ -59,7 +61,7 @@ fn outdated_agent_behind_a_neighbour_causes_a_warning() {
         router.handle_message(link, Message::Topology(advertisements.into()), now);
         (1..4).for_each(|seconds| router.handle_timeout(now + std::time::Duration::from_secs(seconds)));
         assert!(router.topology.is_reachable(name(3)));
-        assert_eq!(router.warnings().concat().contains("runs weave 0.1.0"), is_warned);
+        assert_eq!(router.warnings().concat().contains("upgrade all nodes to 0.6.0 first"), is_warned);
     }
 }
 

@@ -156,30 +156,20 @@ fn address_of_a_nat_is_not_the_peers_own() {
 }
 
 #[test]
-fn pair_is_distant_unless_an_old_agent_needs_the_link() {
+fn peer_of_a_large_mesh_is_distant_on_either_side_of_nat() {
     let (private, public) = ("10.0.0.1:6783".parse().unwrap(), addr(1));
-    for (local, features, limit, is_distant) in [
-        (public, NAT_FEATURES, 200, true),
-        (public, NAT_FEATURES.with(Features::KEEPS_LINKS), 200, false),
-        (private, NAT_FEATURES, 200, false),
-        (private, NAT_FEATURES.with(Features::KEEPS_LINKS).with(Features::QUIET), 200, true),
-        (private, NAT_FEATURES, 1, true),
-        (private, Features::REQUIRED, 200, false),
-    ] {
+    for (local, features) in [(public, NAT_FEATURES), (private, NAT_FEATURES), (private, Features::REQUIRED)]
+    {
         let mut now = now();
         // So many targets make the mesh large.
         let targets = (10..50).map(target).collect();
-        let conn_limit = std::num::NonZeroUsize::new(limit);
+        let conn_limit = std::num::NonZeroUsize::new(200);
         let config =
             Config { targets, conn_limit, features: Features::REQUIRED.with(Features::SPARSE), ..config() };
         let mut topology = sending_from(local, config, features.with(Features::SPARSE), now);
         let end = now + Duration::from_secs(1);
         run_until(&mut topology, &mut now, end);
-        assert_eq!(
-            topology.is_distant(topology.known_peer(name(3)).unwrap()),
-            is_distant,
-            "{local}, {features:?}, {limit}"
-        );
+        assert!(topology.is_distant(topology.known_peer(name(3)).unwrap()), "{local}, {features:?}");
     }
 }
 

@@ -11,7 +11,7 @@ const OTHER_SUBNET: &str = "198.51.100.2:6783";
 
 /// Returns this peer with a link to the neighbour. Both have these features.
 fn linked_at(remote: &str, features: Features, now: &mut Instant) -> Topology {
-    let features = features.with(Features::REQUIRED).with(Features::QUIET);
+    let features = features.with(Features::REQUIRED);
     let mut topology = Topology::new(Config { features, ..config() }, 1, *now);
     let up = link_up(2, Direction::Outbound, 2, 1, 2);
     topology.handle_link_up(LinkUp { addr: remote.parse().unwrap(), local: Some(addr(1)), ..up }, *now);
