@@ -80,7 +80,7 @@ pub enum Message {
     Directed(IpamUnicast),
     /// Whether the sender requires encryption of packets between the two peers.
     Terms(EncryptionTerms),
-    /// How to send encrypted records to the sender with the keys of this connection.
+    /// How to send encrypted records to the sender. It counts only inside a [`Message::Handshake`].
     Offer(SessionOffer),
     /// Forwarded to one peer: a [`RoutedBody`].
     Routed(FrameUnicast),

@@ -78,8 +78,8 @@ impl Features {
     pub const BEHIND_FIREWALL: Self = Self(1 << 21);
     /// Applies [`routes`](crate::routes) to its containers, and can be an exit node.
     pub const ROUTES: Self = Self(1 << 22);
-    /// Negotiates and renews the keys of encrypted tunnels by a [`MeshHandshake`](super::MeshHandshake) on a
-    /// link, too. Two peers with this flag exchange no [`SessionOffer`](super::SessionOffer) on their link.
+    /// Has encrypted tunnels, and negotiates their keys with a neighbour by a
+    /// [`MeshHandshake`](super::MeshHandshake) on their link.
     pub const RENEWAL: Self = Self(1 << 23);
 
     /// What every agent has, and sends. Peers refuse a [`Hello`](super::Hello) without these features. Only

@@ -3,9 +3,6 @@
 //! A *link* is the control connection between two agents. A *record* is an encrypted packet in their tunnel.
 //! A *suite* is a cipher for records, such as AES-128-GCM. A *flight* is the TLS handshake data that one side
 //! sends before it waits for the other.
-//!
-//! Agents that do not know these kinds of messages skip them. Their [`Features`](super::Features) show that
-//! they have no tunnel in user space.
 
 use std::net::IpAddr;
 
@@ -39,8 +36,7 @@ pub struct VxlanSource {
     pub addr: IpAddr,
 }
 
-/// How to send encrypted records to the sender, with keys from the connection on which the offer arrives. The
-/// sender can already decrypt such records. A later offer on the same connection replaces an earlier one.
+/// How to send encrypted records to the sender, with keys from the [`MeshHandshake`] that carries the offer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionOffer {
     /// The number in the records by which the sender finds the keys.

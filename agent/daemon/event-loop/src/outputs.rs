@@ -61,9 +61,6 @@ impl EventLoop {
             }
 
             Output::Probe(probe) => effects.push(Effect::Tunnel(DriverCommand::Probe(probe))),
-            Output::Offer { link, peer, offer } => {
-                effects.push(Effect::Tunnel(DriverCommand::Offer { link, peer, offer }));
-            }
             Output::UnlinkedPeers(peers) => effects.push(Effect::Tunnel(DriverCommand::UnlinkedPeers(peers))),
             Output::CloseSessions(peer) => effects.push(Effect::Tunnel(DriverCommand::CloseSessions(peer))),
             Output::Handshake { from, message } => {

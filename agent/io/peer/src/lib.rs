@@ -109,20 +109,6 @@ pub enum BindError {
     Stopping,
 }
 
-/// Derives secrets for the data plane from links.
-#[derive(Debug, Clone)]
-pub struct LinkKeys {
-    shared: Arc<Shared>,
-}
-
-impl LinkKeys {
-    /// Returns a secret that only the two ends of a link know. Each context gives another one. Returns `None`
-    /// if the link is gone.
-    pub fn export(&self, link: LinkId, context: &[u8]) -> Option<[u8; 32]> {
-        lock(&self.shared.links).get(&link)?.export(context)
-    }
-}
-
 /// Dials connections for pods' packets.
 #[derive(Debug, Clone)]
 pub struct DataDialer {
@@ -203,11 +189,6 @@ impl PeerNet {
     /// Returns the address of the socket, with the port that the system chose if port 0 was requested.
     pub fn local_addr(&self) -> std::io::Result<SocketAddr> {
         self.handle.endpoint.local_addr()
-    }
-
-    /// Returns the source of the data plane's secrets.
-    pub fn keys(&self) -> LinkKeys {
-        LinkKeys { shared: Arc::clone(&self.handle.shared) }
     }
 
     /// Returns the TLS settings for peers without a link. They follow changes of the secrets.

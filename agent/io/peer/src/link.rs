@@ -31,7 +31,7 @@ use weave_proto::peer::{Hello, Message, Refusal, RefusalCode, WireVersion};
 use weave_state_files::identity;
 use weave_topology::{Direction, LinkId, Reason};
 
-pub(super) use self::handle::{EXPORT_LABEL, LinkHandle};
+pub(super) use self::handle::LinkHandle;
 use self::stream::{LinkEnd, MessageReader, MessageWriter, explain_write, malformed};
 use super::event::PeerEvent;
 use super::reason::{Stage, explain, refused};

@@ -9,7 +9,7 @@
 //!   read_flight: verified <─────────────────────── own offer ── write_flight
 //! ```
 //!
-//! Certificates, verifier and exporter are the same as on a link. The ALPN protocol is another one, so that a
+//! Certificates and verifier are the same as on a link. The ALPN protocol is another one, so that a
 //! message of a link cannot be used here. To TLS, the peers in between are an untrusted network. They can
 //! drop, delay and repeat the messages. They cannot read what follows the hellos, and the ends detect every
 //! change.
@@ -32,9 +32,11 @@ use weave_proto::PeerKey;
 use weave_proto::codec::{self, DecodeError, EncodeError, Framer};
 use weave_proto::peer::{Message, SessionOffer, VxlanSource, WireVersion};
 
-use super::link::EXPORT_LABEL;
 use super::reason::{CERTIFICATE_REJECTED, UNTRUSTED_CERTIFICATE, is_certificate_alert};
 use super::tls::{self, MESH_ALPN, SERVER_NAME, Trust};
+
+/// The label of secrets that are exported for the data plane (RFC 8446, section 7.5).
+const EXPORT_LABEL: &[u8] = b"EXPORTER-weave-sleeve";
 
 /// The wire version of the messages inside. The ALPN protocol's name contains it.
 const VERSION: WireVersion = WireVersion(1);

@@ -7,7 +7,7 @@
 //! | message | kept | limit |
 //! |---|---|---|
 //! | `Members` | the newest of each variant | one of each |
-//! | `Terms`, `VxlanSource`, `Ipv6Range`, `Offer`, `Handshake` | the newest of each | one of each |
+//! | `Terms`, `VxlanSource`, `Ipv6Range`, `Handshake` | the newest of each | one of each |
 //! | `Directed` | all, in order; a full queue drops the oldest | [`MAX_DIRECTED`] |
 //! | `Routed` | all, in order; a full queue drops the oldest | [`MAX_ROUTED`] |
 //! | `Ipam` | the newest | one |
@@ -39,8 +39,7 @@ use weave_proto::peer::settings::ListedSettings;
 use weave_proto::peer::topology::MAX_ADVERTISEMENTS;
 use weave_proto::peer::{
     Advertisement, Digest, EncryptionTerms, FrameUnicast, IpamState, IpamUnicast, MembersMessage,
-    MeshHandshake, Message, PodAnnouncement, QueryStep, QueryUnicast, SessionOffer, Summary, VersionStamp,
-    VxlanSource,
+    MeshHandshake, Message, PodAnnouncement, QueryStep, QueryUnicast, Summary, VersionStamp, VxlanSource,
 };
 use weave_proto::{Ipv6Range, PeerKey, PeerName};
 
@@ -80,7 +79,6 @@ pub struct SendQueue {
     terms: Option<EncryptionTerms>,
     vxlan_source: Option<VxlanSource>,
     ipv6_range: Option<Ipv6Range>,
-    offer: Option<SessionOffer>,
     /// A peer sends its next flight only after a reply, or when it has given up the last one.
     handshake: Option<MeshHandshake>,
     routed: VecDeque<FrameUnicast>,
@@ -127,7 +125,6 @@ impl SendQueue {
             Message::Terms(terms) => self.terms = Some(terms),
             Message::VxlanSource(source) => self.vxlan_source = Some(source),
             Message::Ipv6Range(range) => self.ipv6_range = Some(range),
-            Message::Offer(offer) => self.offer = Some(offer),
             Message::Handshake(handshake) => self.handshake = Some(handshake),
             Message::Ipam(state) => {
                 // The complete state includes all earlier donations.
@@ -146,6 +143,7 @@ impl SendQueue {
             Message::Digest(digest) => self.digest = Some(digest),
             Message::Hello(_)
             | Message::Refusal(_)
+            | Message::Offer(_)
             | Message::Introduction(_)
             | Message::Reachability(_)
             | Message::Admission(_)
@@ -173,7 +171,6 @@ impl SendQueue {
             .or_else(|| self.terms.take().map(Message::Terms))
             .or_else(|| self.vxlan_source.take().map(Message::VxlanSource))
             .or_else(|| self.ipv6_range.take().map(Message::Ipv6Range))
-            .or_else(|| self.offer.take().map(Message::Offer))
             .or_else(|| self.handshake.take().map(Message::Handshake))
             .or_else(|| self.directed.pop_front().map(Message::Directed))
             .or_else(|| self.routed.pop_front().map(Message::Routed))

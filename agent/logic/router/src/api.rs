@@ -11,7 +11,7 @@ use weave_paths::{EncryptionPolicy, Probe, SavedPath};
 use weave_proto::local::control::Failure;
 use weave_proto::peer::directory::ListedPeer;
 use weave_proto::peer::members::PolicyBundle;
-use weave_proto::peer::{Hello, MeshHandshake, Message, PodAddress, Refusal, SessionOffer};
+use weave_proto::peer::{Hello, MeshHandshake, Message, PodAddress, Refusal};
 use weave_proto::{Nickname, PeerName};
 use weave_topology::{DialId, LinkId, Punch, SavedPeer, Target, Watch};
 
@@ -107,9 +107,6 @@ pub enum Output {
     Publish(Box<NodeSnapshot>),
     /// Send a probe. Pass the reply to [`Router::handle_probe_reply`](crate::Router::handle_probe_reply).
     Probe(Probe),
-    /// Pass a neighbour's session offer to the data plane, which derives a session from it and from the
-    /// link's TLS secret.
-    Offer { link: LinkId, peer: PeerName, offer: SessionOffer },
     /// Inform the data plane of all peers without a link. It can negotiate keys with them through the mesh.
     UnlinkedPeers(Vec<UnlinkedPeer>),
     /// Make the data plane close its sessions with this peer at once.

@@ -239,8 +239,8 @@ impl Router {
         self.run_until_idle(now);
     }
 
-    /// Sends a message of the data plane on a link: a step of a handshake, an offer, or the source address of
-    /// VXLAN packets. If the connection still waits for admission, so does the message.
+    /// Sends a message of the data plane on a link: a step of a handshake, or the source address of VXLAN
+    /// packets. If the connection still waits for admission, so does the message.
     pub fn send_on_link(&mut self, link: LinkId, message: Message) {
         if self.topology.peer_of(link).is_some() {
             self.outputs.push_back(Output::Send { link, message });

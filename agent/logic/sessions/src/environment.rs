@@ -7,9 +7,8 @@ use std::net::IpAddr;
 use weave_proto::PeerKey;
 use weave_proto::peer::SessionOffer;
 use weave_sleeve::keys::Role;
-use weave_topology::LinkId;
 
-use crate::offers::OfferParams;
+use crate::negotiation::OfferParams;
 use crate::sessions::SessionCounts;
 
 /// The node that a [`SessionManager`](crate::manager::SessionManager) runs on.
@@ -34,9 +33,6 @@ pub trait Environment {
 
     /// Returns whether one of the current mesh secrets has signed a certificate.
     fn is_trusted(&self, certificate: &<Self::Tls as Tls>::Certificate) -> bool;
-
-    /// Exports a secret from the TLS connection of a link. `None` if the link is down.
-    fn export_from_link(&self, link: LinkId, context: &[u8]) -> Option<[u8; 32]>;
 }
 
 /// One end of a TLS handshake. A *flight* is what one end sends before it waits for the other. Errors are texts

@@ -41,7 +41,7 @@ pub(crate) use self::peer::{Completed, Progress};
 use self::peer::{Counterpart, PeerHandshake};
 use crate::Channel;
 use crate::environment::{Environment, Tls};
-use crate::offers::KeyLink;
+use crate::links::KeyLink;
 use crate::sessions::Sessions;
 
 /// Maximum number of handshakes that start at once. Each takes a millisecond, and a mesh may have hundreds of

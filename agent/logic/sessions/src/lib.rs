@@ -8,8 +8,9 @@
 pub mod address;
 pub mod environment;
 mod handshakes;
+pub mod links;
 pub mod manager;
-pub mod offers;
+pub mod negotiation;
 pub mod ports;
 pub mod quic_connector;
 mod retry;

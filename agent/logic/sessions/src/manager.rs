@@ -1,8 +1,6 @@
 //! Makes all decisions about the sessions of one node: when to negotiate, open, confirm, renew and close them.
 //!
-//! Keys come from a TLS handshake of their own ([`crate::handshakes`]), whose state is deleted at once. Only a
-//! neighbour whose agent lacks [`Features::RENEWAL`](weave_proto::peer::Features::RENEWAL) gets keys from the TLS
-//! connection of its link ([`crate::offers`]). Those cannot be renewed.
+//! Keys come from a TLS handshake of their own ([`crate::handshakes`]), whose state is deleted at once.
 //!
 //! A renewal loses no packet: the old session carries them until a record has arrived in the new one, and then
 //! still decrypts for a while ([`crate::sessions`]). If no handshake succeeds, the old session stays in use, and
@@ -14,14 +12,15 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
-use weave_proto::peer::{MeshHandshake, Message, SessionOffer, VxlanSource};
+use weave_proto::peer::{MeshHandshake, Message, VxlanSource};
 use weave_proto::{PeerKey, PeerName};
 use weave_router::UnlinkedPeer;
 use weave_topology::LinkId;
 
 use crate::environment::{Environment, Tls};
 use crate::handshakes::{Completed, Handshakes, Progress};
-use crate::offers::{KeyLink, LinkOffers, NegotiatedSession, NegotiationError, OfferAction, SessionInputs};
+use crate::links::{KeyLink, LinkTable};
+use crate::negotiation::NegotiatedSession;
 use crate::sessions::{Session, Sessions};
 use crate::{Channel, LinkEnd};
 
@@ -34,19 +33,8 @@ pub struct NewLink {
     pub link: KeyLink,
     /// The peer's authenticated key.
     pub key: PeerKey,
-    /// Whether the peer's agent takes part in handshakes on a link.
-    pub renews_keys: bool,
-}
-
-/// An offer that has arrived on a link.
-#[derive(Debug, Clone)]
-pub struct PeerOffer {
-    /// The link's number.
-    pub link: LinkId,
-    /// The sender.
-    pub peer: PeerName,
-    /// The sender's parameters for a session.
-    pub offer: SessionOffer,
+    /// Whether the peer has encrypted tunnels. Otherwise it would answer no handshake.
+    pub has_tunnels: bool,
 }
 
 /// What the data plane must do. A number identifies a session by its own index.
@@ -76,8 +64,6 @@ pub enum SessionOutput {
 pub enum NoSession {
     #[error("{0}")]
     HandshakeFailed(String),
-    #[error(transparent)]
-    NegotiationFailed(NegotiationError),
     #[error("keys are being negotiated")]
     NegotiatingOnLink,
     #[error("no link; keys are being negotiated through the mesh")]
@@ -88,8 +74,8 @@ pub enum NoSession {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of each error explains it")]
 pub enum NoRenewal {
-    #[error("its agent is older than 0.6.0, and cannot renew keys")]
-    OlderAgent,
+    #[error("encrypted tunnels are disabled on it")]
+    NoTunnels,
     #[error("no control connection leads to it")]
     Unreachable,
     #[error("{0}")]
@@ -113,8 +99,7 @@ pub struct Overdue {
 pub struct SessionManager<T: Tls> {
     sessions: Sessions,
     handshakes: Handshakes<T>,
-    /// All links. Only those without a handshake exchange offers.
-    links: LinkOffers,
+    links: LinkTable,
     outputs: VecDeque<SessionOutput>,
 }
 
@@ -124,7 +109,7 @@ impl<T: Tls> SessionManager<T> {
         Self {
             sessions: Sessions::default(),
             handshakes: Handshakes::new(me),
-            links: LinkOffers::default(),
+            links: LinkTable::default(),
             outputs: VecDeque::new(),
         }
     }
@@ -137,10 +122,8 @@ impl<T: Tls> SessionManager<T> {
     /// Negotiates a session on a new link. The peer may have restarted, so no older session will do.
     pub fn handle_link_up(&mut self, new: NewLink, env: &mut impl Environment<Tls = T>, now: Instant) {
         self.links.link_up(new.id, new.link);
-        if new.renews_keys {
+        if new.has_tunnels {
             self.handshakes.link_up(new.id, new.link, new.key, now);
-        } else {
-            self.links.assign_index(new.id, &self.sessions, || env.random(), now);
         }
         self.send_due_messages(env, now);
     }
@@ -161,17 +144,6 @@ impl<T: Tls> SessionManager<T> {
     ) {
         for channel in self.handshakes.set_unlinked_peers(unlinked, now) {
             self.sessions.channel_down(channel, LinkEnd::Closed, now);
-        }
-        self.send_due_messages(env, now);
-    }
-
-    /// Handles the offer of an older agent.
-    pub fn handle_offer(&mut self, received: PeerOffer, env: &mut impl Environment<Tls = T>, now: Instant) {
-        let PeerOffer { link, peer, offer } = received;
-        match self.links.on_peer_offer(link, peer, offer) {
-            OfferAction::Confirm(index) => self.outputs.push_back(SessionOutput::Confirm(index)),
-            OfferAction::Negotiate => self.open_offered_session(link, env, now),
-            OfferAction::Ignore => {}
         }
         self.send_due_messages(env, now);
     }
@@ -247,12 +219,6 @@ impl<T: Tls> SessionManager<T> {
     pub fn handle_keys_lost(&mut self, env: &mut impl Environment<Tls = T>, now: Instant) {
         self.sessions.clear();
         self.handshakes.reset(now);
-        for link in self.links.ids() {
-            if !self.handshakes.contains(Channel::Link(link)) {
-                self.links.assign_index(link, &self.sessions, || env.random(), now);
-                self.open_offered_session(link, env, now);
-            }
-        }
         self.send_due_messages(env, now);
     }
 
@@ -322,8 +288,6 @@ impl<T: Tls> SessionManager<T> {
     pub fn no_session_reason(&self, peer: PeerName) -> NoSession {
         if let Some(error) = self.handshake_error(peer) {
             NoSession::HandshakeFailed(error.to_owned())
-        } else if let Some(error) = self.links.last_error(peer) {
-            NoSession::NegotiationFailed(error)
         } else if self.handshakes.contains(Channel::Mesh(peer)) {
             NoSession::NegotiatingThroughMesh
         } else {
@@ -350,7 +314,7 @@ impl<T: Tls> SessionManager<T> {
         } else if channels().any(|channel| self.handshakes.contains(channel)) {
             NoRenewal::NoAnswer
         } else if channels().any(|channel| matches!(channel, Channel::Link(_))) {
-            NoRenewal::OlderAgent
+            NoRenewal::NoTunnels
         } else {
             NoRenewal::Unreachable
         }
@@ -362,15 +326,6 @@ impl<T: Tls> SessionManager<T> {
 
     fn channels_to(&self, peer: PeerName) -> impl Iterator<Item = Channel> {
         self.links.leading_to(peer).map(Channel::Link).chain([Channel::Mesh(peer)])
-    }
-
-    /// Opens the session of a link with an older agent, if both peers have sent an offer.
-    fn open_offered_session(&mut self, link: LinkId, env: &impl Environment, now: Instant) {
-        let Some(params) = env.offer_params() else { return };
-        let inputs = SessionInputs { params, export: |context: &[u8]| env.export_from_link(link, context) };
-        if let Some(session) = self.links.negotiate(link, inputs, &mut self.sessions, now) {
-            self.open(session, Channel::Link(link), now);
-        }
     }
 
     fn open(&mut self, mut session: NegotiatedSession, channel: Channel, now: Instant) {
@@ -387,12 +342,11 @@ impl<T: Tls> SessionManager<T> {
     }
 
     fn send_due_messages(&mut self, env: &mut impl Environment<Tls = T>, now: Instant) {
-        let Some(params) = env.offer_params() else { return };
+        if env.offer_params().is_none() {
+            return;
+        }
         self.outputs
             .extend(self.sessions.take_due_confirmations(now).into_iter().map(SessionOutput::Confirm));
-        for (link, offer) in self.links.take_due_offers(params, &self.sessions, now) {
-            self.outputs.push_back(SessionOutput::SendOnLink(link, Message::Offer(offer)));
-        }
         for (channel, message) in self.handshakes.poll(env, &self.sessions, now) {
             self.send_handshake(channel, message);
         }

@@ -165,7 +165,7 @@ impl Sessions {
     }
 
     /// Marks a session as unlinked.
-    pub fn unlink(&mut self, index: u32, now: Instant) {
+    fn unlink(&mut self, index: u32, now: Instant) {
         if let Some(session) = self.all.get_mut(&index) {
             session.unlink(now);
         }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 use weave_proto::peer::{
     AdmissionMessage, Advertisement, EncryptionTerms, Features, Hello, IpamUnicast, MeshHandshake, Message,
-    PodAddress, QueryUnicast, Refusal, RosterCheck, SessionOffer, Signer, UniverseId, WireVersion,
+    PodAddress, QueryUnicast, Refusal, RosterCheck, Signer, UniverseId, WireVersion,
 };
 use weave_proto::{Cidr, Nickname, PeerKey, PeerName, PeerUid};
 
@@ -184,8 +184,6 @@ pub enum Output {
     VxlanSource { from: PeerName, addr: IpAddr },
     /// A neighbour has these IPv6 addresses for the mesh.
     Ipv6Range { from: PeerName, range: weave_proto::Ipv6Range },
-    /// A neighbour's data plane offers a session with the keys of this link.
-    Offer { link: LinkId, from: PeerName, offer: SessionOffer },
     /// A peer has announced its new pods. Whether it owns their addresses is not checked yet.
     PodAddresses { src: PeerName, pods: Vec<PodAddress> },
     /// Log this event.

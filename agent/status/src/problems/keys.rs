@@ -13,8 +13,8 @@ pub(super) fn overdue_keys(status: &Status, peers: &OtherPeers<'_>) -> Option<Pr
         affected.push(Affected::new(label, format!("keys are {}: {reason}", age_text(*age_minutes))));
     }
     let summary = "the keys of an encrypted tunnel are overdue for renewal";
-    let remedy = "packets still pass, encrypted with the old keys. The agents renew them as soon as both are up to \
-        date and can reach each other";
+    let remedy = "packets still pass, encrypted with the old keys. The agents renew them as soon as they can \
+        reach each other";
     if_affected(ProblemKind::OverdueKeys, summary, affected, Some(remedy))
 }
 

@@ -24,7 +24,6 @@ pub(super) fn variants(message: &Message) -> Vec<Message> {
         Message::Donations(donations) => extremes(donations).into_iter().map(Message::Donations).collect(),
         Message::Directed(directed) => extremes(directed).into_iter().map(Message::Directed).collect(),
         Message::Terms(terms) => extremes(terms).into_iter().map(Message::Terms).collect(),
-        Message::Offer(offer) => extremes(offer).into_iter().map(Message::Offer).collect(),
         Message::Routed(routed) => extremes(routed).into_iter().map(Message::Routed).collect(),
         Message::PodAddresses(pods) => extremes(pods).into_iter().map(Message::PodAddresses).collect(),
         Message::Query(query) => extremes(query).into_iter().map(Message::Query).collect(),
@@ -36,6 +35,7 @@ pub(super) fn variants(message: &Message) -> Vec<Message> {
         | Message::Admission(_)
         | Message::Hello(_)
         | Message::Refusal(_)
+        | Message::Offer(_)
         | Message::Handshake(_)
         | Message::Introduction(_)
         | Message::Reachability(_)

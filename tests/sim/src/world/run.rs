@@ -195,7 +195,6 @@ impl World {
             | Output::LabelsChanged
             | Output::CloseSessions(_)
             | Output::Resolve(_)
-            | Output::Offer { .. }
             | Output::LinkHandshake { .. }
             | Output::Notify(_) => {}
         }

@@ -106,7 +106,7 @@ impl Wiring {
         let quic = tunnels.quic.map(|channel| self.spawn_quic_admission(&peers, channel));
 
         let link_address = peers.local_addr()?;
-        let services = PeerServices { link_address, keys: peers.keys(), trust: peers.mesh_trust(), quic };
+        let services = PeerServices { link_address, trust: peers.mesh_trust(), quic };
         let driver = Driver::new(tunnels.driver_settings, tunnels.opened, services, command_queue, reports);
         self.spawn_endless("the tunnel driver", EarlyEnd::EventLoopGone, driver.run(self.notes.clone()));
         Ok(peers)

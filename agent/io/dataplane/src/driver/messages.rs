@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use weave_paths::{ForwardingTable, Method, Probe, ProbeReply, TransportEvent};
 use weave_proto::local::status::{SessionStatus, TunnelStatus};
-use weave_proto::peer::{Features, MeshHandshake, Message, SessionOffer};
+use weave_proto::peer::{Features, MeshHandshake, Message};
 use weave_proto::{PeerKey, PeerName};
 use weave_router::UnlinkedPeer;
 use weave_sessions::LinkEnd;
@@ -38,15 +38,6 @@ pub enum DriverCommand {
         link: LinkId,
         /// Why it has ended.
         end: LinkEnd,
-    },
-    /// An older agent has sent an offer for a session with the keys of a link.
-    Offer {
-        /// The link.
-        link: LinkId,
-        /// The sender.
-        peer: PeerName,
-        /// The offer.
-        offer: SessionOffer,
     },
     /// Replaces the list of peers without a link. Keys with them are negotiated through the mesh.
     UnlinkedPeers(Vec<UnlinkedPeer>),

@@ -47,15 +47,15 @@ use weave_kernel::names;
 use weave_node::net::UnderlayWatch;
 use weave_os::tick::{TICK, align};
 use weave_paths::{ForwardingTable, Transport, TransportEvent};
-use weave_peer::{DataConnectionEvent, LinkKeys, MeshTrust};
+use weave_peer::{DataConnectionEvent, MeshTrust};
 use weave_probes::frame::ReceivedProbe;
 use weave_proto::PeerName;
 use weave_proto::peer::{Features, MeshHandshake};
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_sessions::Channel;
 pub use weave_sessions::LinkEnd;
-use weave_sessions::manager::{NewLink, PeerOffer, SessionManager};
-use weave_sessions::offers::KeyLink;
+use weave_sessions::links::KeyLink;
+use weave_sessions::manager::{NewLink, SessionManager};
 use weave_sessions::quic_connector::{ControlLink, QuicConnector};
 use weave_sessions::sessions::CONFIRM_INTERVAL;
 use weave_sleeve::keys::Role;
@@ -106,8 +106,6 @@ pub struct DriverSettings {
 pub struct PeerServices {
     /// The address of the links' socket.
     pub link_address: SocketAddr,
-    /// Exports secrets from the TLS sessions of links, for older agents.
-    pub keys: LinkKeys,
     /// Runs the handshakes that give sessions their keys.
     pub trust: MeshTrust,
     /// Opens QUIC connections for packets. `None` if the method `quic` is disabled.
@@ -120,7 +118,6 @@ pub struct Driver {
     /// The error says why encrypted tunnels are disabled.
     tunnel: Result<Tunnel, Arc<TunnelError>>,
     link_address: SocketAddr,
-    keys: LinkKeys,
     trust: MeshTrust,
     commands: mpsc::UnboundedReceiver<DriverCommand>,
     events: mpsc::UnboundedSender<DriverEvent>,
@@ -174,7 +171,7 @@ impl Driver {
         commands: mpsc::UnboundedReceiver<DriverCommand>,
         events: mpsc::UnboundedSender<DriverEvent>,
     ) -> Self {
-        let PeerServices { link_address, keys, trust, quic } = services;
+        let PeerServices { link_address, trust, quic } = services;
         let tunnel =
             tunnel.and_then(|tunnel| tunnel.with_link_port(&settings, link_address).map_err(Arc::new));
         let probers = VxlanProbers::new(settings.name);
@@ -186,7 +183,6 @@ impl Driver {
             settings,
             tunnel,
             link_address,
-            keys,
             trust,
             commands,
             events,
@@ -299,7 +295,7 @@ impl Driver {
                 self.quic_connector.link_up(id, peer, ControlLink { addr, key, role, since: now });
                 self.underlay.invalidate_one(addr.ip());
                 let link = KeyLink { peer, role, address: addr.ip(), udp_port };
-                let new = NewLink { id, link, key, renews_keys: features.has(Features::RENEWAL) };
+                let new = NewLink { id, link, key, has_tunnels: features.has(Features::RENEWAL) };
                 self.update_sessions(|sessions, env, now| sessions.handle_link_up(new, env, now));
                 self.mark_dirty();
             }
@@ -307,12 +303,6 @@ impl Driver {
                 self.sessions.handle_link_down(link, end, now);
                 self.quic_connector.link_down(link, end, now);
                 self.run_quic_actions(now);
-                self.mark_dirty();
-            }
-            DriverCommand::Offer { link, peer, offer } => {
-                self.update_sessions(|sessions, env, now| {
-                    sessions.handle_offer(PeerOffer { link, peer, offer }, env, now);
-                });
                 self.mark_dirty();
             }
             DriverCommand::UnlinkedPeers(peers) => {

@@ -5,15 +5,14 @@
 use std::net::IpAddr;
 use std::time::Instant;
 
-use weave_peer::{HandshakeState, LinkKeys, MeshOffer, MeshTls, MeshTrust, PeerCertificate};
+use weave_peer::{HandshakeState, MeshOffer, MeshTls, MeshTrust, PeerCertificate};
 use weave_proto::PeerKey;
 use weave_proto::ports::SLEEVE_PORT;
 use weave_sessions::environment::{Environment, HandshakeOffer, Tls, Verified};
 use weave_sessions::manager::{SessionManager, SessionOutput};
-use weave_sessions::offers::OfferParams;
+use weave_sessions::negotiation::OfferParams;
 use weave_sessions::sessions::SessionCounts;
 use weave_sleeve::keys::{Role, Suite, erasing_stack};
-use weave_topology::LinkId;
 
 use super::underlay_mtu::UnderlayMtu;
 use super::{Driver, DriverEvent, Tunnel};
@@ -32,7 +31,6 @@ impl Driver {
             let mut env = NodeEnvironment {
                 tunnel: self.tunnel.as_ref().ok(),
                 accepts_udp: self.settings.accepts_udp,
-                keys: &self.keys,
                 trust: &self.trust,
                 underlay: &mut self.underlay,
             };
@@ -71,7 +69,6 @@ impl Driver {
 pub(super) struct NodeEnvironment<'a> {
     tunnel: Option<&'a Tunnel>,
     accepts_udp: bool,
-    keys: &'a LinkKeys,
     trust: &'a MeshTrust,
     underlay: &'a mut UnderlayMtu,
 }
@@ -107,10 +104,6 @@ impl Environment for NodeEnvironment<'_> {
 
     fn is_trusted(&self, certificate: &PeerCertificate) -> bool {
         self.trust.is_trusted(certificate)
-    }
-
-    fn export_from_link(&self, link: LinkId, context: &[u8]) -> Option<[u8; 32]> {
-        self.keys.export(link, context)
     }
 }
 

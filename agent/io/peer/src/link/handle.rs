@@ -1,6 +1,6 @@
 //! Connects a link's task with other tasks.
 //!
-//! Through a [`LinkHandle`], they queue messages, request probes, export secrets and close the link. The
+//! Through a [`LinkHandle`], they queue messages, request probes and close the link. The
 //! link's task takes the queued messages through [`Outgoing`].
 
 use std::sync::{Arc, Mutex};
@@ -23,9 +23,6 @@ use crate::watchdog::Watchdog;
 /// pause.
 const NEWS_PAUSE_FACTOR: u32 = 8;
 const MAX_NEWS_PAUSE: Duration = Duration::from_secs(2);
-
-/// The label of secrets that are exported for the data plane (RFC 8446, section 7.5).
-pub(crate) const EXPORT_LABEL: &[u8] = b"EXPORTER-weave-sleeve";
 
 /// Sends messages on a link, or closes it, from outside of its task.
 #[derive(Debug)]
@@ -88,15 +85,6 @@ impl LinkHandle {
     #[cfg(test)]
     pub(crate) const fn connection(&self) -> &Connection {
         &self.connection
-    }
-
-    /// Returns a secret that only the two ends of this connection know. Each context gives another one.
-    /// `None` if TLS refuses, for which quinn gives no cause.
-    pub(crate) fn export(&self, context: &[u8]) -> Option<[u8; 32]> {
-        let mut secret = [0; 32];
-        // TLS refuses only lengths far above this one.
-        self.connection.export_keying_material(&mut secret, EXPORT_LABEL, context).ok()?;
-        Some(secret)
     }
 
     fn pop(&self, news: NewsPolicy) -> Popped {

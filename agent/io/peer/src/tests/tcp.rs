@@ -22,7 +22,6 @@ async fn link_over_tcp_carries_messages_and_ends_with_its_connection() {
 
     assert!(at_a.is_tcp && at_b.is_tcp);
     assert_eq!((at_a.key, at_b.key), (b.identity.key(), a.identity.key()));
-    assert_eq!(a.net.keys().export(at_a.link, b"").unwrap(), b.net.keys().export(at_b.link, b"").unwrap());
     a.net.send(at_a.link, Message::Digest(digest(7)));
     assert_eq!(b.message().await, Message::Digest(digest(7)));
     drop(b);

@@ -53,9 +53,6 @@ impl Router {
             Event::RosterCheck { from, check } => self.on_roster_check(from, check, now),
             Event::Admission { from, message } => self.gate.handle_admission(from, message),
             Event::Query(message) => self.queries.handle_message(message.src, message.body, now),
-            Event::Offer { link, from, offer } => {
-                self.outputs.push_back(Output::Offer { link, peer: from, offer });
-            }
             Event::Terms { from, terms } => {
                 self.overlay.handle_terms(from, terms, now);
                 self.unpublished.note_other();

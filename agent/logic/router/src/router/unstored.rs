@@ -100,7 +100,6 @@ fn depends_on_store(output: &Output, me: PeerName) -> bool {
         | Output::Resolve(_)
         | Output::Close { .. }
         | Output::Probe(_)
-        | Output::Offer { .. }
         | Output::UnlinkedPeers(_)
         | Output::CloseSessions(_)
         | Output::Handshake { .. }

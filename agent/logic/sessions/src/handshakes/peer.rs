@@ -10,7 +10,8 @@ use weave_sleeve::keys::Role;
 
 use crate::address::RemoteAddress;
 use crate::environment::{Environment, HandshakeOffer, Tls, Verified};
-use crate::offers::{KeyLink, NegotiatedSession, OfferParams, SessionEnds, SessionInputs};
+use crate::links::KeyLink;
+use crate::negotiation::{NegotiatedSession, OfferParams, SessionEnds, SessionInputs};
 use crate::sessions::{SILENCE_TIMEOUT, Sessions};
 
 /// The times between attempts through the mesh. A handshake takes some round trips.

@@ -15,7 +15,7 @@ use crate::sessions::{MAX_PACKET_AGE, MAX_SESSION_AGE};
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
-const RENEWING: [Control; 2] = [Control::Link, Control::Mesh];
+const CONTROLS: [Control; 2] = [Control::Link, Control::Mesh];
 const BUSY: Conditions = Conditions {
     sends: [true; 2],
     probe_interval: Some(1),
@@ -57,7 +57,7 @@ impl World {
 
 #[test]
 fn busy_pair_renews_once_per_hour_without_losing_a_packet() {
-    for control in RENEWING {
+    for control in CONTROLS {
         let mut world = World::connected(1, control);
         world.conditions = BUSY;
         world.run(125 * MINUTE);
@@ -68,19 +68,19 @@ fn busy_pair_renews_once_per_hour_without_losing_a_packet() {
 }
 
 #[test]
-fn keys_from_the_link_of_an_older_agent_reveal_everything() {
-    let mut world = World::connected(1, Control::OlderLink);
+fn peer_without_tunnels_gets_no_handshake() {
+    let mut world = World::connected(1, Control::Link);
+    let sent = world.findings.messages;
     world.conditions = BUSY;
+    world.connect(Control::LinkWithoutTunnels);
     world.run(70 * MINUTE);
-    assert!(world.findings.revealed_past > 69 * MINUTE && world.findings.revealed_future > 69 * MINUTE);
-    assert_eq!(world.findings.dropped, 0);
-    let overdue = world.overdue(0).unwrap();
-    assert_eq!((overdue.age.as_secs() / 60, overdue.reason), (70, NoRenewal::OlderAgent));
+    assert_eq!((world.opened(), world.findings.messages), ([1, 1], sent));
+    assert_eq!(world.overdue(0).unwrap().reason, NoRenewal::NoTunnels);
 }
 
 #[test]
 fn idle_pair_renews_in_time_for_its_next_packet() {
-    for control in RENEWING {
+    for control in CONTROLS {
         let mut world = World::connected(2, control);
         world.run(170 * MINUTE);
         assert_eq!((world.opened(), world.open_now()), ([4, 4], [1, 1]));
@@ -106,7 +106,7 @@ fn keep_alives_erase_the_last_packets_without_a_handshake() {
 fn silent_pair_erases_its_last_packets_by_one_handshake() {
     // If both have sent packets, both want a renewal at the same time.
     for sends in [[true, false], [false, true], [true, true]] {
-        for control in RENEWING {
+        for control in CONTROLS {
             let mut world = World::connected(4, control);
             world.conditions = Conditions { sends, ..BUSY };
             world.run(30 * SECOND);
@@ -177,7 +177,7 @@ fn keys_of_a_dead_path_are_overdue_until_it_works_again() {
 #[test]
 fn lossy_network_keeps_forward_secrecy_and_every_packet_decrypts() {
     for seed in seeds(6) {
-        let mut world = World::connected(seed, RENEWING[seed as usize % 2]);
+        let mut world = World::connected(seed, CONTROLS[seed as usize % 2]);
         let end = world.now + 65 * MINUTE;
         while world.now < end {
             let sends = [world.rng.random_bool(0.4), world.rng.random_bool(0.4)];
@@ -200,9 +200,8 @@ fn lossy_network_keeps_forward_secrecy_and_every_packet_decrypts() {
 
 #[test]
 fn packets_pass_soon_after_restarts_and_changes_of_links() {
-    const CONTROLS: [Control; 3] = [Control::Link, Control::OlderLink, Control::Mesh];
     for seed in seeds(100) {
-        let mut control = CONTROLS[seed as usize % 3];
+        let mut control = CONTROLS[seed as usize % 2];
         let mut world = World::connected(seed, control);
         world.conditions = Conditions { lost_messages: 0.3, lost_records: 0.3, max_delay_ms: 400, ..BUSY };
         for _ in 0..12 {
@@ -211,7 +210,7 @@ fn packets_pass_soon_after_restarts_and_changes_of_links() {
                 0 => world.restart(at, control),
                 1 => world.lose_device(at),
                 _ => {
-                    control = CONTROLS[world.rng.random_range(0..3)];
+                    control = CONTROLS[world.rng.random_range(0..2)];
                     world.connect(control);
                 }
             }
@@ -227,7 +226,7 @@ fn packets_pass_soon_after_restarts_and_changes_of_links() {
 
 #[test]
 fn handshake_completes_after_any_lost_messages() {
-    for control in RENEWING {
+    for control in CONTROLS {
         for (arriving, lost) in (0..4).flat_map(|arriving| (0..6).map(move |lost| (arriving, lost))) {
             let mut world = World::new(8);
             world.lose_next = ((1 << lost) - 1) << arriving;
@@ -249,7 +248,7 @@ fn slow_link_needs_only_one_attempt() {
 
 #[test]
 fn peer_that_has_lost_its_keys_gets_new_ones_soon() {
-    for control in [Control::Link, Control::OlderLink, Control::Mesh] {
+    for control in CONTROLS {
         for at in [0, 1] {
             let mut world = World::connected(10, control);
             world.lose_device(at);
@@ -332,7 +331,7 @@ fn withdrawn_secret_starts_a_new_handshake_and_ends_the_old_session() {
 
 #[test]
 fn peer_with_only_a_withdrawn_secret_loses_its_session_despite_traffic() {
-    for control in RENEWING {
+    for control in CONTROLS {
         let mut world = World::connected(16, control);
         world.conditions = BUSY;
         world.change_secrets(0, &[2]);
@@ -344,7 +343,7 @@ fn peer_with_only_a_withdrawn_secret_loses_its_session_despite_traffic() {
 
 #[test]
 fn peer_with_another_secret_or_key_gets_no_session_and_a_reason() {
-    for control in RENEWING {
+    for control in CONTROLS {
         for reason in [tls::OTHER_SECRET, tls::OTHER_KEY] {
             let mut world = World::new(17);
             match reason {

@@ -25,7 +25,7 @@ const RENEW_AFTER: Duration = Duration::from_secs(50 * 60);
 /// Renewals are spread over so many seconds, because all sessions of a restarted agent have the same age.
 const RENEWAL_SPREAD_SECS: u32 = 4 * 60;
 
-/// The age at which the responder requests a renewal. An initiator of 0.5.0 starts none by itself.
+/// The age at which the responder requests a renewal. So the limit does not depend on the initiator alone.
 const REQUEST_AFTER: Duration = Duration::from_secs(55 * 60);
 
 /// How long epochs may take to erase the keys of a packet, before a handshake does it. An epoch lasts 120 s, and

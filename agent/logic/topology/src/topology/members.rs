@@ -129,7 +129,7 @@ fn is_opening_message(message: &Message) -> bool {
     } else if let Message::Digest(digest) = message {
         digest.advertisements.len() <= MAX_REPORTED
     } else {
-        matches!(message, Message::Offer(_) | Message::Handshake(_) | Message::VxlanSource(_))
+        matches!(message, Message::Handshake(_) | Message::VxlanSource(_))
     }
 }
 

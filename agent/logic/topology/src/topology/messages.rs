@@ -53,7 +53,9 @@ impl Topology {
                 self.report_vxlan_source(from);
             }
             Message::Ipv6Range(range) => self.outputs.push_back(Output::Ipv6Range { from, range }),
-            Message::Offer(offer) => self.outputs.push_back(Output::Offer { link, from, offer }),
+            // An offer counts only inside a handshake. On a link it is no error, because agents of 0.6.0 send it
+            // to a neighbour without encrypted tunnels.
+            Message::Offer(_) => {}
             Message::Handshake(message) => self.outputs.push_back(Output::LinkHandshake { link, message }),
             // The connection's own code handles these two.
             Message::Hello(_) => return unexpected(UnexpectedMessage::Hello),

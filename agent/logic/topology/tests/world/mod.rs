@@ -347,8 +347,7 @@ impl World {
                 | Output::Watch(..)
                 | Output::Ipv6Range { .. }
                 | Output::PeersGivenUp(_)
-                | Output::VxlanSource { .. }
-                | Output::Offer { .. } => {}
+                | Output::VxlanSource { .. } => {}
             }
         }
         self.network.set_timer(at, self.topology(at).poll_timeout().map(|(wake, _)| wake));

@@ -70,14 +70,13 @@ impl Tls for ModelTls {
         Ok(Verified {
             offer: HandshakeOffer { records: PARAMS.offer(peer.index), vxlan_source },
             certificate: peer.secret,
-            export: Box::new(|context| Some(secret(0, context))),
+            export: Box::new(|context| Some(secret(context))),
         })
     }
 }
 
-/// Returns the secret for a context. Its first byte is the link that it comes from, or 0 for a handshake.
-pub(super) fn secret(link: u8, context: &[u8]) -> [u8; 32] {
-    let mut secret = [link; 32];
-    secret[1..=context.len()].copy_from_slice(context);
+fn secret(context: &[u8]) -> [u8; 32] {
+    let mut secret = [0; 32];
+    secret[..context.len()].copy_from_slice(context);
     secret
 }

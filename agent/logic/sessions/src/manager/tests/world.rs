@@ -15,10 +15,11 @@ use weave_sleeve::keys::{Role, Suite};
 use weave_sleeve::session::{Output, Session as Epochs};
 use weave_topology::LinkId;
 
-use super::tls::{Credentials, ModelTls, secret};
+use super::tls::{Credentials, ModelTls};
 use crate::environment::{Environment, HandshakeOffer};
-use crate::manager::{NewLink, PeerOffer, SessionManager, SessionOutput};
-use crate::offers::{KeyLink, OfferParams};
+use crate::links::KeyLink;
+use crate::manager::{NewLink, SessionManager, SessionOutput};
+use crate::negotiation::OfferParams;
 use crate::sessions::SessionCounts;
 use crate::{Channel, LinkEnd};
 
@@ -33,8 +34,8 @@ const STEPS_PER_SECOND: u64 = 5;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Control {
     Link,
-    /// A link with an agent of 0.5.0.
-    OlderLink,
+    /// A link with an agent that has no encrypted tunnels.
+    LinkWithoutTunnels,
     Mesh,
 }
 
@@ -109,10 +110,6 @@ impl Environment for Node {
     fn is_trusted(&self, certificate: &u8) -> bool {
         self.secrets.contains(certificate)
     }
-
-    fn export_from_link(&self, link: LinkId, context: &[u8]) -> Option<[u8; 32]> {
-        Some(secret(link.0 as u8, context))
-    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -165,7 +162,7 @@ pub(super) struct World {
     pub(super) lose_next: u32,
     pub(super) rng: StdRng,
     steps: u64,
-    link: Option<(LinkId, Instant)>,
+    link: Option<LinkId>,
     links: u64,
     /// By the time of arrival and a serial number, with the receiver.
     in_flight: BTreeMap<(Instant, u64), (usize, InFlight)>,
@@ -244,13 +241,13 @@ impl World {
         }
         self.links += 1;
         let id = LinkId(self.links);
-        self.link = Some((id, self.now));
+        self.link = Some(id);
         let dialer = self.rng.random_range(0..2);
         for at in [0, 1] {
             let role = if at == dialer { Role::Initiator } else { Role::Responder };
             let link =
                 KeyLink { peer: NAMES[1 - at], role, address: [192, 0, 2, 9].into(), udp_port: Some(6783) };
-            let new = NewLink { id, link, key: peer_key(at), renews_keys: control == Control::Link };
+            let new = NewLink { id, link, key: peer_key(at), has_tunnels: control == Control::Link };
             self.input(at, |manager, node, now| manager.handle_link_up(new, node, now));
         }
     }
@@ -272,7 +269,7 @@ impl World {
         let link = self.link.take();
         for at in [0, 1] {
             self.input(at, |manager, node, now| {
-                if let Some((link, _)) = link {
+                if let Some(link) = link {
                     manager.handle_link_down(link, LinkEnd::Closed, now);
                 }
                 manager.handle_unlinked_peers(Vec::new(), node, now);
@@ -405,11 +402,7 @@ impl World {
         if content == Content::Packet {
             session.sealed_records += 1;
             self.recording.entry((secret, from, epoch)).or_insert(self.now);
-            let known_since = match self.link {
-                Some((link, since)) if u64::from(secret[0]) == link.0 => since,
-                Some(_) | None => session.opened,
-            };
-            self.findings.revealed_future = self.findings.revealed_future.max(self.now - known_since);
+            self.findings.revealed_future = self.findings.revealed_future.max(self.now - session.opened);
         }
         let confirmed = session.epochs.opened_epoch();
         let record = InFlight::Record { index: session.remote_index, secret, epoch, confirmed, content };
@@ -424,9 +417,6 @@ impl World {
         match content {
             InFlight::OnLink(link, Message::Handshake(message)) => self.input(to, |manager, node, now| {
                 manager.handle_handshake(Channel::Link(link), &message, node, now);
-            }),
-            InFlight::OnLink(link, Message::Offer(offer)) => self.input(to, |manager, node, now| {
-                manager.handle_offer(PeerOffer { link, peer, offer }, node, now);
             }),
             InFlight::OnLink(..) => {}
             InFlight::ThroughMesh(message) => self.input(to, |manager, node, now| {
@@ -474,10 +464,6 @@ impl World {
                         .extend(self.recording.range((*secret, sender, epoch)..=(*secret, sender, u64::MAX)));
                 }
             }
-        }
-        // A link can export the same secrets again.
-        if let Some((link, _)) = self.link {
-            readable.extend(self.recording.iter().filter(|((secret, ..), _)| u64::from(secret[0]) == link.0));
         }
         if let Some(oldest) = readable.into_iter().map(|(_, &sent)| sent).min() {
             self.findings.revealed_past = self.findings.revealed_past.max(self.now - oldest);

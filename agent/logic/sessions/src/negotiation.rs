@@ -38,7 +38,7 @@ impl OfferParams {
 pub struct SessionInputs<E> {
     /// What this peer has offered.
     pub params: OfferParams,
-    /// Returns the secret that TLS exports for a context, or `None` if the connection is gone.
+    /// Returns the secret that TLS exports for a context, or `None` if it refuses.
     pub export: E,
 }
 
@@ -54,16 +54,14 @@ pub struct NegotiatedSession {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the text of each error explains it")]
 pub enum NegotiationError {
-    #[error("the TLS connection has closed")]
-    ConnectionClosed,
+    #[error("TLS exports no secret")]
+    NoSecret,
     #[error("the two ends have no cipher in common: upgrade the older one")]
     NoCommonCipher,
     #[error("this node has no queue")]
     NoOwnQueue,
     #[error("the peer offers no queue")]
     NoPeerQueue,
-    #[error("the peer offers a session index that it has used before: restart its agent")]
-    UsedIndex,
 }
 
 /// The two peers of a session, as seen by this one.
@@ -83,7 +81,7 @@ impl SessionEnds {
     ///
     /// # Errors
     /// Returns an error if the peers have no common cipher, if one of them offers no queue, or if
-    /// [`SessionInputs::export`] returns no secret because the TLS connection has closed meanwhile.
+    /// [`SessionInputs::export`] returns no secret.
     pub fn session(
         &self,
         offer: &SessionOffer,
@@ -97,13 +95,13 @@ impl SessionEnds {
         let receive_queues = NonZeroU8::new(offer.queues).ok_or(NegotiationError::NoPeerQueue)?;
 
         let role = self.role;
-        // The initiator's index comes first. New indices on the same link lead to new keys.
+        // The initiator's index comes first.
         let (first, second) = match role {
             Role::Initiator => (self.own_index, offer.index),
             Role::Responder => (offer.index, self.own_index),
         };
         let context = [first.to_be_bytes(), second.to_be_bytes()].concat();
-        let secret = export(&context).ok_or(NegotiationError::ConnectionClosed)?;
+        let secret = export(&context).ok_or(NegotiationError::NoSecret)?;
 
         let config = SessionConfig { role, suite, send_queues, receive_queues, remote_index: offer.index };
         let settings = SessionSettings {
@@ -114,5 +112,36 @@ impl SessionEnds {
             predecessor: None,
         };
         Ok(NegotiatedSession { settings, secret: Box::new(Zeroizing::new(secret)) })
+    }
+}
+
+#[cfg(test)]
+#[expect(clippy::disallowed_methods, reason = "a session needs a start")]
+mod tests {
+    use std::time::Instant;
+
+    use weave_sleeve::session::{Output, Session};
+
+    use super::*;
+
+    const PEER: PeerName = PeerName::from_bits([2, 0, 0, 0, 0, 8]);
+    const PARAMS: OfferParams = OfferParams { suites: Suite::offered(true), queues: 1, port: Some(6785) };
+
+    #[test]
+    fn aes_key_stops_at_the_limit_for_records_of_any_length() {
+        let remote = RemoteAddress::UNKNOWN;
+        let ends = SessionEnds { peer: PEER, remote, role: Role::Initiator, own_index: 1 };
+        let inputs = SessionInputs { params: PARAMS, export: |_: &[u8]| Some([7; 32]) };
+        let NegotiatedSession { settings, secret } = ends.session(&PARAMS.offer(2), inputs).unwrap();
+        assert_eq!(settings.config.suite, Suite::Aes128Gcm);
+
+        let mut session = Session::new(settings.config, &secret[..], Instant::now());
+        let Some(Output::Seal(epoch)) = std::iter::from_fn(|| session.poll_output()).last() else {
+            panic!("no keys for sending")
+        };
+
+        // RFC 9001, section 6.6.
+        assert_eq!(epoch.keys[0].reserve(1 << 23), Ok(0));
+        assert!(epoch.keys[0].reserve(1).is_err());
     }
 }
