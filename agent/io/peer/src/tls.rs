@@ -196,11 +196,9 @@ impl Credentials<'_> {
 
 /// Returns the crypto provider of all connections.
 ///
-/// Its first key exchange is X25519MLKEM768, so that a quantum computer cannot decrypt recorded traffic
-/// later. The dialer's order decides. X25519 remains so that agents from before 0.2.0 can receive the reason
-/// for their refusal.
+/// Its only key exchange is X25519MLKEM768, so that a quantum computer cannot decrypt recorded traffic later.
 fn provider() -> CryptoProvider {
-    CryptoProvider { kx_groups: vec![kx_group::X25519MLKEM768, kx_group::X25519], ..default_provider() }
+    CryptoProvider { kx_groups: vec![kx_group::X25519MLKEM768], ..default_provider() }
 }
 
 /// Returns a crypto provider that prefers AES-128, which costs a tenth less than AES-256. The data plane has

@@ -1,7 +1,7 @@
 use std::time::Duration;
 
 use rustls::NamedGroup;
-use rustls::crypto::{ActiveKeyExchange, SupportedKxGroup};
+use rustls::crypto::SupportedKxGroup;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use weave_proto::PeerUid;
 
@@ -78,46 +78,36 @@ fn negotiate(
     Ok(sender.negotiated_key_exchange_group().unwrap().name())
 }
 
-/// The key exchanges of 0.1.0, in its order.
-static RELEASED_GROUPS: [&dyn SupportedKxGroup; 4] =
-    [kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1, kx_group::X25519MLKEM768];
-
-/// Fails a handshake that selects X25519. quinn does not report the key exchange of a connection.
-#[derive(Debug)]
-struct FailingX25519;
-
-impl SupportedKxGroup for FailingX25519 {
-    fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, rustls::Error> {
-        Err(rustls::Error::General("X25519 was selected".to_owned()))
-    }
-
-    fn name(&self) -> NamedGroup {
-        NamedGroup::X25519
-    }
-}
+/// The key exchanges of another agent, and whether they include the post-quantum one.
+static OTHER_GROUPS: [(&[&dyn SupportedKxGroup], bool); 3] = [
+    (&[kx_group::X25519MLKEM768], true),
+    (&[kx_group::X25519MLKEM768, kx_group::X25519], true),
+    (&[kx_group::X25519, kx_group::SECP256R1, kx_group::SECP384R1], false),
+];
 
 #[test]
-fn handshake_through_the_mesh_is_post_quantum_unless_the_dialer_is_outdated() {
+fn handshake_through_the_mesh_is_post_quantum_or_fails() {
     let (one, other) = (Member::new(), Member::new());
-    let (released_client, released_server) = other.with_groups(&RELEASED_GROUPS, MESH_ALPN);
-    let Trust { mesh_client, mesh_server, .. } = one.trust;
-
-    assert_eq!(negotiate(Arc::clone(&mesh_client), other.trust.mesh_server), Ok(NamedGroup::X25519MLKEM768));
-    assert_eq!(negotiate(mesh_client, Arc::new(released_server)), Ok(NamedGroup::X25519MLKEM768));
-    assert_eq!(negotiate(Arc::new(released_client), mesh_server), Ok(NamedGroup::X25519));
+    for (groups, is_accepted) in OTHER_GROUPS {
+        let (client, server) = other.with_groups(groups, MESH_ALPN);
+        let expected = is_accepted.then_some(NamedGroup::X25519MLKEM768);
+        assert_eq!(negotiate(Arc::clone(&one.trust.mesh_client), Arc::new(server)).ok(), expected);
+        assert_eq!(negotiate(Arc::new(client), Arc::clone(&one.trust.mesh_server)).ok(), expected);
+    }
 }
 
 #[tokio::test]
-async fn links_and_data_connections_are_post_quantum() {
-    let (dialer, listener) = (Member::new(), Member::new());
-    for (client, alpn) in [(&dialer.trust.client, LINK_ALPN), (&dialer.trust.data_client, DATA_ALPN)] {
-        let (_, server) = listener.with_groups(&[&FailingX25519, kx_group::X25519MLKEM768], alpn);
-        let server = Arc::new(QuicServerConfig::try_from(server).unwrap());
-        assert!(connects(Arc::clone(client), Arc::clone(&server)).await);
-
-        let (released, _) = dialer.with_groups(&RELEASED_GROUPS, alpn);
-        let released = Arc::new(QuicClientConfig::try_from(released).unwrap());
-        assert!(!connects(released, server).await, "the listener notices X25519");
+async fn links_and_data_connections_are_post_quantum_or_fail() {
+    let (one, other) = (Member::new(), Member::new());
+    for (groups, is_accepted) in OTHER_GROUPS {
+        let trust = one.trust.clone();
+        for (alpn, dialer, listener) in
+            [(LINK_ALPN, trust.client, trust.server), (DATA_ALPN, trust.data_client, trust.data_server)]
+        {
+            let (client, server) = other.with_groups(groups, alpn);
+            assert_eq!(connects(Arc::new(client.try_into().unwrap()), listener).await, is_accepted);
+            assert_eq!(connects(dialer, Arc::new(server.try_into().unwrap())).await, is_accepted);
+        }
     }
 }
 
