@@ -60,7 +60,7 @@ kinds! {
     // Fixed fields and a nickname of 253 bytes take less than 400.
     Hello = 1, "hello", KIB;
     Refusal = 2, "refusal", MAX_REFUSAL_TEXT + 16;
-    // The numbers 3, 9 and 14 belong to messages from before 0.1.0.
+    // The numbers 3, 9 and 14 are retired.
     // 26 bytes per peer.
     Digest = 4, "digest", MIB;
     // 6 bytes per peer, for as many peers as a digest can contain.
@@ -85,8 +85,7 @@ kinds! {
     PodAddresses = 20, "pod_addresses", 24 * KIB;
     // As many donations as in `Ipam`.
     Donations = 21, "donations", 4 * MIB;
-    // The numbers 22 to 24 and 28 are not in use.
-    Ipv6Range = 25, "ipv6_range", SMALL;
+    // The numbers 22 to 24 and 28 are not in use, and 25 is retired.
     // `MAX_NAMES` take 632 KiB if all are as long as possible.
     Directory = 26, "directory", MIB;
     // `MAX_CONTAINERS` take 2.4 MiB if each has `MAX_LABEL_BYTES`.

@@ -53,7 +53,6 @@ pub(super) fn validate(message: &Message) -> Result<(), DecodeError> {
         | Message::Members(_)
         | Message::Admission(_)
         | Message::VxlanSource(_)
-        | Message::Ipv6Range(_)
         | Message::Directed(_)
         | Message::Hello(_)
         | Message::Refusal(_)

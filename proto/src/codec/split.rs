@@ -75,7 +75,6 @@ pub(super) fn halves(message: &Message) -> Option<(Message, Message)> {
         | Message::Members(_)
         | Message::Admission(_)
         | Message::VxlanSource(_)
-        | Message::Ipv6Range(_)
         | Message::Directory(_)
         | Message::Labels(_)
         | Message::Settings(_)

@@ -34,7 +34,7 @@ pub mod tunnel;
 use serde::{Deserialize, Serialize};
 
 pub use crate::name::UniverseId;
-use crate::{AddressRange, Ipv6Range, PeerName};
+use crate::{AddressRange, PeerName};
 pub use directory::DirectoryMessage;
 pub use hello::{Hello, Refusal, RefusalCode, SUPPORTED_VERSIONS, WireVersion};
 pub use ipam::{IpamState, SpaceMessage};
@@ -93,9 +93,6 @@ pub enum Message {
     RosterCheck(RosterCheck),
     /// The address from which the sender's kernel sends VXLAN packets to the receiver.
     VxlanSource(VxlanSource),
-    /// The IPv6 addresses of the mesh, as the sender has them. It is sent on each new link if the sender has
-    /// any.
-    Ipv6Range(Ipv6Range),
     /// Forwarded to several peers: the addresses of new pods.
     PodAddresses(PodAnnouncement),
     /// Forwarded to one peer: a question of the operator, or its answer.

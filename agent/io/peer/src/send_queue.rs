@@ -7,7 +7,7 @@
 //! | message | kept | limit |
 //! |---|---|---|
 //! | `Members` | the newest of each variant | one of each |
-//! | `Terms`, `VxlanSource`, `Ipv6Range`, `Handshake` | the newest of each | one of each |
+//! | `Terms`, `VxlanSource`, `Handshake` | the newest of each | one of each |
 //! | `Directed` | all, in order; a full queue drops the oldest | [`MAX_DIRECTED`] |
 //! | `Routed` | all, in order; a full queue drops the oldest | [`MAX_ROUTED`] |
 //! | `Ipam` | the newest | one |
@@ -41,7 +41,7 @@ use weave_proto::peer::{
     Advertisement, Digest, EncryptionTerms, FrameUnicast, IpamState, IpamUnicast, MembersMessage,
     MeshHandshake, Message, PodAnnouncement, QueryStep, QueryUnicast, Summary, VersionStamp, VxlanSource,
 };
-use weave_proto::{Ipv6Range, PeerKey, PeerName};
+use weave_proto::{PeerKey, PeerName};
 
 /// Maximum number of waiting `Directed` messages. The allocator asks one peer at a time and repeats lost
 /// requests, so only a peer that does not read reaches this limit.
@@ -78,7 +78,6 @@ pub struct SendQueue {
     members: VecDeque<MembersMessage>,
     terms: Option<EncryptionTerms>,
     vxlan_source: Option<VxlanSource>,
-    ipv6_range: Option<Ipv6Range>,
     /// A peer sends its next flight only after a reply, or when it has given up the last one.
     handshake: Option<MeshHandshake>,
     routed: VecDeque<FrameUnicast>,
@@ -124,7 +123,6 @@ impl SendQueue {
             Message::Query(query) => self.push_query(query),
             Message::Terms(terms) => self.terms = Some(terms),
             Message::VxlanSource(source) => self.vxlan_source = Some(source),
-            Message::Ipv6Range(range) => self.ipv6_range = Some(range),
             Message::Handshake(handshake) => self.handshake = Some(handshake),
             Message::Ipam(state) => {
                 // The complete state includes all earlier donations.
@@ -170,7 +168,6 @@ impl SendQueue {
         members
             .or_else(|| self.terms.take().map(Message::Terms))
             .or_else(|| self.vxlan_source.take().map(Message::VxlanSource))
-            .or_else(|| self.ipv6_range.take().map(Message::Ipv6Range))
             .or_else(|| self.handshake.take().map(Message::Handshake))
             .or_else(|| self.directed.pop_front().map(Message::Directed))
             .or_else(|| self.routed.pop_front().map(Message::Routed))

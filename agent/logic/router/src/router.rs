@@ -52,7 +52,7 @@ use weave_members::{ConnectionId, Gate};
 use weave_paths::Overlay;
 use weave_proto::peer::directory::Entries;
 use weave_proto::peer::{Message, PodAddress, Refusal, RefusalCode, RoutedBody};
-use weave_proto::{Cidr, PeerName};
+use weave_proto::{Cidr, Ipv6Prefix, PeerName};
 use weave_topology::{DialId, LinkId, LinkUp, LookupError, PortState, Reason, Target, Topology};
 
 use self::directories::Directories;
@@ -90,7 +90,7 @@ pub struct Router {
     gate: Gate,
     queries: Queries,
     own_addresses: OwnAddresses,
-    ipv6: ipv6::Ipv6State,
+    ipv6_prefix: Option<Ipv6Prefix>,
     /// The machines that belong to the mesh, but not to its Kubernetes cluster.
     outside: outside::OutsidePeers,
     roster_checks: roster_checks::RosterChecks,
@@ -159,7 +159,7 @@ impl Router {
             overlay: Overlay::new(overlay, seed),
             queries: Queries::default(),
             own_addresses: OwnAddresses::default(),
-            ipv6: ipv6::Ipv6State::default(),
+            ipv6_prefix: None,
             outside: outside::OutsidePeers::restore(config.outside),
             roster_checks: roster_checks::RosterChecks::default(),
             lockout: lockout::Lockout::restore(config.trust, now),

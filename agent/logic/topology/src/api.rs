@@ -182,8 +182,6 @@ pub enum Output {
     Terms { from: PeerName, terms: EncryptionTerms },
     /// A neighbour's kernel sends VXLAN packets to this node from this address.
     VxlanSource { from: PeerName, addr: IpAddr },
-    /// A neighbour has these IPv6 addresses for the mesh.
-    Ipv6Range { from: PeerName, range: weave_proto::Ipv6Range },
     /// A peer has announced its new pods. Whether it owns their addresses is not checked yet.
     PodAddresses { src: PeerName, pods: Vec<PodAddress> },
     /// Log this event.

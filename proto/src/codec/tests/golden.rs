@@ -40,12 +40,12 @@ fn difference_of_a_release_gives_the_state() {
 }
 
 #[test]
-fn messages_from_before_the_last_release_are_skipped() {
+fn retired_messages_are_skipped() {
     let mut framer = v1_framer();
-    for name in ["topology", "pod_addresses", "warning"] {
+    for name in ["topology", "pod_addresses", "warning", "ipv6_range"] {
         framer.feed(&std::fs::read(golden(name)).unwrap());
     }
-    assert_eq!((framer.poll(), framer.skipped()), (Ok(None), 3));
+    assert_eq!((framer.poll(), framer.skipped()), (Ok(None), 4));
 }
 
 #[test]
@@ -118,7 +118,7 @@ fn the_protocol_description_shows_the_actual_bytes() {
     let bytes = description.lines().filter_map(|line| line.split("  ").next());
     let shown: String = bytes.flat_map(str::split_whitespace).collect();
 
-    let described = "hello refusal digest want directed terms offer routed handshake vxlan_source pod_addresses_sealed query ipv6_range introduction members_policies admission_denied";
+    let described = "hello refusal digest want directed terms offer routed handshake vxlan_source pod_addresses_sealed query introduction members_policies admission_denied";
     for (name, message) in pinned().iter().filter(|(name, _)| described.split(' ').any(|one| one == *name)) {
         let frame = hex(&encode(message, V1).unwrap());
         assert!(shown.contains(&frame), "docs/development/wire.md does not show {name}: {frame}");

@@ -64,7 +64,6 @@ pub(super) fn pinned() -> Vec<(&'static str, Message)> {
         ("reachability", sender_at([192, 0, 2, 7], (0x2001_0db8 << 96) | 7, 6783)),
         ("offer", Message::Offer(offer())),
         ("vxlan_source", Message::VxlanSource(VxlanSource { addr: [192, 0, 2, 7].into() })),
-        ("ipv6_range", Message::Ipv6Range("fd00::a20:0/108".parse::<Cidr>().unwrap().try_into().unwrap())),
         ("directory", Message::Directory(DirectoryMessage::Listing(Box::new(listing())))),
         ("directory_news", Message::Directory(DirectoryMessage::News(digest().advertisements))),
         ("directory_request", Message::Directory(DirectoryMessage::Request(vec![name(1)]))),

@@ -40,7 +40,6 @@ pub(super) fn variants(message: &Message) -> Vec<Message> {
         | Message::Introduction(_)
         | Message::Reachability(_)
         | Message::RosterCheck(_)
-        | Message::Ipv6Range(_)
         | Message::VxlanSource(_) => Vec::new(),
     }
 }

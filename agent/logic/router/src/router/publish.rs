@@ -52,19 +52,12 @@ impl Router {
         // The overlay comes first, because all later steps read its results.
         if changes.affect_mesh() {
             self.update_overlay(&changes.peers, now);
-            self.update_neighbours();
+            self.send_terms();
         }
         self.publish_sessions(&changes.peers);
         self.forward_overlay_outputs();
         self.publish_snapshot(&changes, now);
         self.pass_needed_links(now);
-    }
-
-    /// Sends the settings that neighbours lack, and forgets those of former neighbours.
-    fn update_neighbours(&mut self) {
-        self.send_terms();
-        self.forget_unlinked_ipv6_ranges();
-        self.send_ipv6_range();
     }
 
     /// Informs the data plane of changes among the peers that need a session without a link.

@@ -61,7 +61,6 @@ impl Router {
                 self.overlay.handle_vxlan_source(from, addr, now);
                 self.unpublished.note_other();
             }
-            Event::Ipv6Range { from, range } => self.on_ipv6_range(from, range),
             Event::PodAddresses { src, pods } => self.on_pod_addresses(src, pods),
             Event::Notify(notice) => {
                 if matches!(notice, weave_topology::Notice::DuplicateIdentity(_)) {

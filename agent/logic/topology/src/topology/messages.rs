@@ -52,7 +52,6 @@ impl Topology {
                 self.links.set_vxlan_source(link, source.addr);
                 self.report_vxlan_source(from);
             }
-            Message::Ipv6Range(range) => self.outputs.push_back(Output::Ipv6Range { from, range }),
             // An offer counts only inside a handshake. On a link it is no error, because agents of 0.6.0 send it
             // to a neighbour without encrypted tunnels.
             Message::Offer(_) => {}

@@ -345,7 +345,6 @@ impl World {
                 | Output::DialTcp { .. }
                 | Output::Punch(_)
                 | Output::Watch(..)
-                | Output::Ipv6Range { .. }
                 | Output::PeersGivenUp(_)
                 | Output::VxlanSource { .. } => {}
             }
