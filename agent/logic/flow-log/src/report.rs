@@ -57,7 +57,7 @@ pub enum GapKind {
     NoAnswer,
     /// The mesh is locked, and the asking node may not read the node's log.
     NoAccess,
-    /// The node's agent is too old for a flow log, or the log is off.
+    /// The node's flow log is off.
     NoLog,
     /// The node's latest connections wait for their names.
     #[serde(rename = "incomplete")]
@@ -71,8 +71,6 @@ pub enum GapKind {
     Removed,
     /// The node has flows that may belong to the selected namespace.
     Unlabelled,
-    /// The node's agent is too old to know its gaps.
-    OldAgent,
 }
 
 impl fmt::Display for Gap {
@@ -86,11 +84,7 @@ impl fmt::Display for Gap {
             (Some(node), GapKind::Removed) => write!(f, "lost the flows of {node}: {message}"),
             (
                 Some(node),
-                GapKind::PendingNames
-                | GapKind::ReportFull
-                | GapKind::Missed
-                | GapKind::Unlabelled
-                | GapKind::OldAgent,
+                GapKind::PendingNames | GapKind::ReportFull | GapKind::Missed | GapKind::Unlabelled,
             ) => {
                 write!(f, "incomplete flows from {node}: {message}")
             }

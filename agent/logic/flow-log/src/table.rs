@@ -3,9 +3,9 @@
 //!
 //! A row is written as an array of its fields, because their names would take most of the space.
 //!
-//! Version 0.2.0 must be able to read the table, but does not know [`End::Hosts`]. So the row of a flow for
-//! many addresses is written as a *plain remainder*: with [`End::Many`], and without protocol, port and
-//! policy. The true values are in a separate field, which that version ignores.
+//! Files and responses of 0.6.0 and earlier write the row of a flow for many addresses as a *plain remainder*: with
+//! [`End::Many`], and without protocol, port and policy. The true values are in the field `folded`, which is
+//! only read.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,8 +21,8 @@ use crate::flow::{FlowKey, Protocol};
 pub(crate) struct FlowTable<T> {
     ends: Vec<Arc<End>>,
     rows: Vec<Row<T>>,
-    /// The details of rows that version 0.2.0 must read as plain remainders, by the position of the row.
-    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    /// The true values of plain remainders, by the position of the row.
+    #[serde(default, skip_serializing)]
     folded: BTreeMap<usize, FoldedRow>,
 }
 
@@ -57,26 +57,8 @@ struct FoldedRow {
     denied_by: Option<String>,
 }
 
-impl Serialize for FoldedRow {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Self { source, destination, protocol, port, denied_by } = self;
-        (source, destination, protocol, port, denied_by).serialize(serializer)
-    }
-}
-
 impl FoldedRow {
-    /// Returns the values that [`plain_remainder`] drops from a key.
-    fn new(key: &FlowKey) -> Self {
-        Self {
-            source: only_hosts(&key.source),
-            destination: only_hosts(&key.destination),
-            protocol: key.protocol,
-            port: key.port,
-            denied_by: key.denied_by.clone(),
-        }
-    }
-
-    /// Returns the key from which [`plain_remainder`] has made this remainder.
+    /// Returns the key for which a plain remainder stands.
     fn restore(self, remainder: FlowKey) -> FlowKey {
         FlowKey {
             source: self.source.unwrap_or(remainder.source),
@@ -86,21 +68,6 @@ impl FoldedRow {
             denied_by: self.denied_by,
         }
     }
-}
-
-/// Returns the key as version 0.2.0 must read it.
-fn plain_remainder(key: &FlowKey) -> FlowKey {
-    FlowKey::between(without_hosts(&key.source), without_hosts(&key.destination), key.verdict())
-}
-
-/// Returns the end if it is [`End::Hosts`].
-fn only_hosts(end: &Arc<End>) -> Option<Arc<End>> {
-    if matches!(**end, End::Hosts { .. }) { Some(Arc::clone(end)) } else { None }
-}
-
-/// Returns [`End::Many`] in place of [`End::Hosts`], and any other end unchanged.
-fn without_hosts(end: &Arc<End>) -> Arc<End> {
-    if matches!(**end, End::Hosts { .. }) { Arc::new(End::Many) } else { Arc::clone(end) }
 }
 
 /// Lists distinct ends in the order of their first use.
@@ -127,13 +94,8 @@ impl<T> FromIterator<(FlowKey, T)> for FlowTable<T> {
     fn from_iter<I: IntoIterator<Item = (FlowKey, T)>>(flows: I) -> Self {
         let mut list = EndList::default();
         let mut rows = Vec::new();
-        let mut folded = BTreeMap::new();
 
-        for (mut key, value) in flows {
-            if key.has_many_addresses() {
-                folded.insert(rows.len(), FoldedRow::new(&key));
-                key = plain_remainder(&key);
-            }
+        for (key, value) in flows {
             rows.push(Row {
                 source: list.insert(key.source),
                 destination: list.insert(key.destination),
@@ -143,7 +105,7 @@ impl<T> FromIterator<(FlowKey, T)> for FlowTable<T> {
                 value,
             });
         }
-        Self { ends: list.ends, rows, folded }
+        Self { ends: list.ends, rows, folded: BTreeMap::new() }
     }
 }
 

@@ -49,7 +49,7 @@ impl FlowLog {
             late_replies,
             // The log does not know the connections that wait for a name. The caller adds their number.
             pending: 0,
-            now: Some(now),
+            now,
             losses,
         }
     }

@@ -16,8 +16,6 @@ use crate::table::DamagedTable;
 const FLOW_BYTES: usize = 800;
 
 const PENDING_MESSAGE: &str = "recent connections still wait for the name of an end, for up to a minute";
-const OLD_AGENT_MESSAGE: &str = "version 0.2.0 does not note what it misses, and knows the namespaces of \
-                                 containers only with --policy-dir: update the agent";
 
 /// Collects the answers of nodes, in bounded memory.
 #[derive(Debug)]
@@ -92,11 +90,7 @@ impl ReportBuilder {
         if pending > 0 {
             self.add_gap(node, GapKind::PendingNames, PENDING_MESSAGE.to_owned());
         }
-        match now {
-            Some(now) => self.add_losses(node, &losses, now),
-            // Only agents that note their losses send their time.
-            None => self.add_gap(node, GapKind::OldAgent, OLD_AGENT_MESSAGE.to_owned()),
-        }
+        self.add_losses(node, &losses, now);
 
         for (position, (key, sum)) in flows.into_iter().enumerate() {
             self.add_flow(node, key, sum, late_replies.contains(&position));

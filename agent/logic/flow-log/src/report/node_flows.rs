@@ -23,18 +23,17 @@ pub struct NodeFlows {
     pub(crate) late_replies: BTreeSet<usize>,
     /// Number of connections that are in no flow yet, because they wait for the name of an end.
     pub pending: u64,
-    /// The clock to which all times refer. `None` from version 0.2.0, which does not note its losses either.
-    pub(crate) now: Option<u64>,
-    #[serde(default)]
+    /// The clock to which all times refer.
+    pub(crate) now: u64,
     pub(crate) losses: Vec<LossRecord>,
 }
 
 impl NodeFlows {
-    /// Moves all times to the clock that shows `now`. They stay unchanged if the answer names no clock, or if
-    /// its delay can explain the difference.
+    /// Moves all times to the clock that shows `now`. They stay unchanged if the delay of the
+    /// answer can explain the difference.
     #[must_use]
     pub fn on_clock(mut self, now: u64) -> Self {
-        let Some(then) = self.now else { return self };
+        let then = self.now;
         if then.abs_diff(now) <= MAX_ANSWER_AGE {
             return self;
         }
@@ -47,7 +46,7 @@ impl NodeFlows {
         for record in &mut self.losses {
             record.until = shift.apply(record.until);
         }
-        Self { started: shift.apply(self.started), now: Some(now), ..self }
+        Self { started: shift.apply(self.started), now, ..self }
     }
 }
 

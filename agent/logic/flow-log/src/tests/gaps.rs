@@ -148,10 +148,9 @@ fn logs_and_answers_of_other_versions_claim_no_unknown_time() {
     let updated = FlowLog::from_saved(serde_json::from_str(&old).unwrap(), 10).unwrap();
     let mut builder = ReportBuilder::new(usize::MAX);
     builder.add("later", Ok(serde_json::from_str(&later).unwrap()));
-    builder.add("old", Ok(serde_json::from_str(&old).unwrap()));
     builder.add("updated", Ok(updated.select(&FlowFilter::default(), 10)));
     let report = builder.finish();
     assert_eq!(report.newest_start, Some(9));
     let kinds: Vec<_> = report.gaps.iter().map(|gap| gap.kind).collect();
-    assert_eq!(kinds, [GapKind::Missed, GapKind::OldAgent]);
+    assert_eq!(kinds, [GapKind::Missed]);
 }

@@ -66,14 +66,22 @@ fn filters_find_each_name_and_the_latest_addresses() {
 }
 
 #[test]
-fn groups_are_plain_remainders_for_older_agents() {
+fn group_is_read_from_its_own_row_and_from_a_plain_remainder() {
     let (web, mut log) = (workload("shop", "web"), FlowLog::new(START));
     (0..65).for_each(|number| add(&mut log, &tcp(&outside(number), &web, 443), 1, START));
     let answer = log.select(&FlowFilter::default(), START);
-    let sent = serde_json::to_value(&answer).unwrap();
-    assert_eq!(sent["flows"]["ends"][0], json!({ "type": "many" }));
-    assert_eq!(sent["flows"]["rows"], json!([[0, 1, "ANY", 0, null, [65, START, START]]]));
-    assert_eq!(serde_json::from_value::<NodeFlows>(sent).unwrap(), answer);
+    let flows_of = |sent| serde_json::from_value::<NodeFlows>(sent).unwrap().flows.into_flows().unwrap();
+    let expected = answer.flows.clone().into_flows().unwrap();
+
+    let mut sent = serde_json::to_value(&answer).unwrap();
+    assert_eq!(sent["flows"]["ends"][0], json!({ "type": "hosts" }));
+    assert_eq!(sent["flows"]["rows"], json!([[0, 1, "TCP", 443, null, [65, START, START]]]));
+    assert_eq!(flows_of(sent.clone()), expected);
+
+    sent["flows"]["ends"][0] = json!({ "type": "many" });
+    sent["flows"]["rows"] = json!([[0, 1, "ANY", 0, null, [65, START, START]]]);
+    sent["flows"]["folded"] = json!({ "0": [{ "type": "hosts" }, null, "TCP", 443, null] });
+    assert_eq!(flows_of(sent), expected);
 }
 
 #[test]
