@@ -51,17 +51,13 @@ pub fn text(status: &Status, view: View) -> String {
     }
 }
 
-/// Returns a copy of the status with two additions for output: the host name of each link's peer, and the
-/// counters of tunnel drops under the names that an earlier release used.
+/// Returns a copy of the status for output, with the host name of each link's peer.
 pub fn for_output(status: &Status) -> Status {
     let nicknames: BTreeMap<PeerName, &Nickname> =
         status.router.peers.iter().map(|peer| (peer.name, &peer.nickname)).collect();
     let mut status = status.clone();
     for link in status.router.peers.iter_mut().flat_map(|peer| Arc::make_mut(&mut peer.links)) {
         link.nickname = nicknames.get(&link.peer).copied().cloned();
-    }
-    if let Some(tunnels) = &mut status.tunnels {
-        tunnels.drops = tunnels.drops_with_former_names();
     }
     status
 }

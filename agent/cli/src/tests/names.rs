@@ -119,15 +119,17 @@ fn released_fields_of_the_status_document_exist() {
 }
 
 #[test]
-fn former_fields_have_the_values_of_their_successors() {
+fn drops_are_counted_once_and_links_have_nicknames() {
     let node = node();
     let count = CountersSnapshot { relay_no_route: 7, ..CountersSnapshot::default() };
     node.agent.change(|status| status.tunnels = Some(tunnel_status(&count, &BTreeMap::new())));
-    assert_eq!(node.weave(&["report", "-f", "/tunnels/drops/relay without a way"]).out, "7\n");
+    assert_eq!(node.weave(&["report", "-f", "/tunnels/drops/relay without a route"]).out, "7\n");
     assert!(node.weave(&["status"]).out.contains("TunnelDrops: 7 (7 relay without a route)"));
     let status = (**node.agent.status().borrow()).clone();
     let metrics = metrics::render(status.into(), Default::default(), metrics::Format::Classic).unwrap();
-    assert!(metrics.contains("weave_tunnel_drops_total{reason=\"relay without a way\"} 7\n"), "{metrics}");
+    assert!(metrics.contains("weave_tunnel_drops_total{reason=\"relay without a route\"} 7\n"), "{metrics}");
+    let counted = |line: &&str| line.starts_with("weave_tunnel_drops_total{") && line.ends_with(" 7");
+    assert_eq!(metrics.lines().filter(counted).count(), 1, "{metrics}");
     for (args, peers) in [(&["report"][..], "/router/peers"), (&["status", "peers", "--json"], "")] {
         let document: Value = serde_json::from_str(&node.weave(args).out).unwrap();
         assert_eq!(document.pointer(peers).unwrap()[0]["links"][0]["nickname"], "node2");

@@ -21,8 +21,7 @@ pub struct TunnelStatus {
     pub opened_records: u64,
     /// Number of records forwarded for other peers.
     pub relayed_frames: u64,
-    /// Number of dropped packets or records, by reason. All reasons are present. `relay without a way` is
-    /// another name of `relay without a route`.
+    /// Number of dropped packets or records, by reason. All reasons are present.
     pub drops: BTreeMap<String, u64>,
     /// How often the kernel did not support a fast path, by kind.
     pub fallbacks: BTreeMap<String, u64>,
@@ -48,21 +47,6 @@ impl TunnelStatus {
     /// The reason for records of a session that the agent does not have. Some are normal at each key exchange,
     /// because one of two peers has a new session first.
     pub const UNKNOWN_SESSION: &str = "unknown session";
-    /// The reason for records that a relay cannot forward, because it has no path to their destination.
-    pub const RELAY_NO_ROUTE: &str = "relay without a route";
-
-    /// The released former name of [`Self::RELAY_NO_ROUTE`], which scripts and dashboards may still use.
-    const FORMER_RELAY_NO_ROUTE: &str = "relay without a way";
-
-    /// Returns the drops for JSON and metrics. The count of [`Self::RELAY_NO_ROUTE`] is repeated under its
-    /// former name, so the values must not be summed.
-    pub fn drops_with_former_names(&self) -> BTreeMap<String, u64> {
-        let mut drops = self.drops.clone();
-        if let Some(&count) = self.drops.get(Self::RELAY_NO_ROUTE) {
-            drops.insert(Self::FORMER_RELAY_NO_ROUTE.to_owned(), count);
-        }
-        drops
-    }
 }
 
 /// Counters of the session with a peer, since it began.

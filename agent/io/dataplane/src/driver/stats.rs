@@ -127,7 +127,7 @@ fn drops(count: &CountersSnapshot) -> impl Iterator<Item = (&'static str, u64)> 
         ("quic queue full", count.quic_queue_full),
         ("device refused", count.device_write_failures),
         ("relay refused", count.relay_refused),
-        (TunnelStatus::RELAY_NO_ROUTE, count.relay_no_route),
+        ("relay without a route", count.relay_no_route),
         ("relay loop", count.relay_loops),
     ]
     .into_iter()

@@ -138,7 +138,7 @@ impl Writer<'_> {
         self.counter(&table::TUNNEL_RECEIVED, tunnels.received_bytes)?;
         self.counter(&table::TUNNEL_OPENED, tunnels.opened_records)?;
         self.counter(&table::TUNNEL_RELAYED, tunnels.relayed_frames)?;
-        self.counters_by_label(&table::TUNNEL_DROPS, &tunnels.drops_with_former_names())?;
+        self.counters_by_label(&table::TUNNEL_DROPS, &tunnels.drops)?;
         self.counters_by_label(&table::TUNNEL_FALLBACKS, &tunnels.fallbacks)
     }
 

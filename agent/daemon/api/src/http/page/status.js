@@ -368,7 +368,6 @@ function drawDetail() {
 
 function drawDrops() {
   const counts = { ...report.node.drops, ...report.tunnels?.drops };
-  delete counts["relay without a way"]; // Another name of "relay without a route".
   const causes = { ...NORMAL_DROPS, ...SUSPECT_DROPS };
   for (const { policy, direction, protocol, port, packets } of report.node.policies?.denied ?? []) {
     const reason = `${policy}: ${join([direction, protocol, port], " ")}`;
