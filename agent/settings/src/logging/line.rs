@@ -87,8 +87,6 @@ pub(super) fn json_line(now: Timestamp, level: Level, module: &str, fields: Fiel
         "level": level.as_str().to_ascii_lowercase(),
         "message": fields.message,
         "module": module,
-        // Log queries that were written for an earlier release know the module by this key.
-        "room": module,
         "time": format!("{now:.6}"),
     });
     format!("{line}\n")
