@@ -8,7 +8,7 @@
 //! 4. The successor is on trial until it works as well as the predecessor did. If that takes too long, it
 //!    ends.
 //!
-//! An agent of 0.3.0 ends in step 3. docs/adr/0033-the-old-agent-stands-by.md has the reasons.
+//! docs/adr/0033-the-old-agent-stands-by.md has the reasons.
 
 mod sockets;
 mod status;
@@ -148,7 +148,7 @@ async fn stop_predecessor(paths: &PathSettings) -> Result<Turn> {
                 Err(error) => tracing::debug!(%error, "running agent has sent no status; retrying"),
             },
             // A marker file makes container runtimes wait for the next agent. It is written repeatedly,
-            // because an agent of version 0.3.0 removes it when it stops.
+            // because an agent without `--handover` removes it when it stops.
             Some(_) => restart::hold_clients(&paths.run_dir),
         }
         sleep(STOP_INTERVAL).await;
@@ -182,11 +182,6 @@ async fn request_stop(run_dir: &Path) -> Result<Fitness> {
         tracing::debug!(%error, "running agent has not confirmed the request to stop");
     }
     Ok(Fitness::from_status(&status))
-}
-
-/// Returns whether an agent sends its status on the control socket.
-pub(crate) async fn responds(run_dir: &Path) -> bool {
-    ask_status(run_dir).await.is_ok()
 }
 
 async fn ask_status(run_dir: &Path) -> Result<Status> {

@@ -4,14 +4,10 @@
 //! cannot report. The next agent reports for it, before it needs much memory itself.
 
 use std::io;
-use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
-use weave_proto::local::control::SOCKET;
 use weave_settings::Settings;
 use weave_state_files::presence::{OtherAgents, Presence};
-
-use crate::handover;
 
 /// The number of killed agents from which on they are reported. After a single one, the kubelet starts the next
 /// at once.
@@ -39,7 +35,6 @@ pub fn begin_node_report(run_dir: &Path, settings: Option<Settings>) -> ReportEn
 
 /// Decides whether the end of an agent leaves the node without one. `publish` then writes that to the Node.
 struct NodeReport<P> {
-    run_dir: PathBuf,
     /// The lock that shows other agents that this one runs. The agent also runs without it.
     presence: io::Result<Presence>,
     /// Why this start is missing from the presence file, although the file is locked.
@@ -53,12 +48,12 @@ impl<P: Fn(Option<&str>)> NodeReport<P> {
         let mut record_error = None;
         if let Ok(presence) = &mut presence {
             match presence.record_start() {
-                Ok(killed) if killed >= MIN_KILLS && !has_listening_agent(run_dir) => publish(Some(KILLED)),
+                Ok(killed) if killed >= MIN_KILLS => publish(Some(KILLED)),
                 Ok(_) => {}
                 Err(error) => record_error = Some(error),
             }
         }
-        Self { run_dir: run_dir.to_owned(), presence, record_error, publish }
+        Self { presence, record_error, publish }
     }
 
     /// Publishes the end, unless another agent runs or stands by.
@@ -74,15 +69,10 @@ impl<P: Fn(Option<&str>)> NodeReport<P> {
                 OtherAgents::Absent
             }
         };
-        if others == OtherAgents::Absent && !has_responding_agent(&self.run_dir) {
+        if others == OtherAgents::Absent {
             (self.publish)(error);
         }
     }
-}
-
-/// Finds an agent of version 0.3.0, which has no [`Presence`], before this one opens the control socket.
-fn has_listening_agent(run_dir: &Path) -> bool {
-    UnixStream::connect(run_dir.join(SOCKET)).is_ok()
 }
 
 /// Ends this agent's presence. If it is unknown whether others run, they count as running.
@@ -97,24 +87,10 @@ fn leave(mut presence: Presence) -> OtherAgents {
     })
 }
 
-/// Finds an agent of 0.3.0, which has no [`Presence`]. Only a response shows it, because this agent's own
-/// socket may still be open.
-fn has_responding_agent(run_dir: &Path) -> bool {
-    match tokio::runtime::Builder::new_current_thread().enable_all().build() {
-        Ok(runtime) => runtime.block_on(handover::responds(run_dir)),
-        Err(error) => {
-            tracing::warn!(%error, "cannot check whether another agent runs");
-            false
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::cell::RefCell;
     use std::fs;
-    use std::io::{Read as _, Write as _};
-    use std::os::unix::net::UnixListener;
 
     use weave_state_files::presence::{PRESENCE_FILE, start_time};
 
@@ -148,22 +124,6 @@ mod tests {
         let published = Published::default();
         published.begin(&dir.path().join("missing")).end(None);
         assert_eq!(published.0.take(), [None]);
-    }
-
-    #[test]
-    fn end_is_not_reported_while_an_older_agent_responds() {
-        let dir = tempfile::tempdir().unwrap();
-        let listener = UnixListener::bind(dir.path().join(SOCKET)).unwrap();
-        let older_agent = std::thread::spawn(move || {
-            let (mut stream, _) = listener.accept().unwrap();
-            stream.read_to_end(&mut Vec::new()).unwrap();
-            stream.write_all(br#"{"status": {}}"#).unwrap();
-        });
-
-        let published = Published::default();
-        published.begin(dir.path()).end(None);
-        assert_eq!(published.0.take(), []);
-        older_agent.join().unwrap();
     }
 
     #[test]
