@@ -83,9 +83,6 @@ enum Source {
     Lines {
         /// Names the source in warnings.
         origin: String,
-        /// Whether a byte order mark precedes a comment or an empty line. Older agents use such a line as a
-        /// secret.
-        has_marked_comment: bool,
     },
 }
 
@@ -118,12 +115,10 @@ impl Secrets {
     pub fn from_lines(text: &str, origin: &str) -> Result<Self, SecretError> {
         let mut texts = Zeroizing::new(Vec::new());
         let mut seen = BTreeSet::new();
-        let mut has_marked_comment = false;
         for (number, line) in (1..).zip(text.lines()) {
             // Unlike `trim_blanks_and_marks`, this keeps a byte order mark, on which the derived key depends.
             let line = line.trim();
             if is_comment(line) {
-                has_marked_comment |= line.starts_with(BOM);
                 continue;
             }
             let is_new = seen.insert(line);
@@ -144,7 +139,7 @@ impl Secrets {
         if texts.len() > MAX_SECRETS {
             return Err(SecretError::TooMany { origin, count: texts.len() });
         }
-        Ok(Self { texts, source: Source::Lines { origin, has_marked_comment }, seed_file: None })
+        Ok(Self { texts, source: Source::Lines { origin }, seed_file: None })
     }
 
     /// Returns the well-known secret of a mesh without a secret.
@@ -191,7 +186,7 @@ impl Secrets {
 
     /// Returns a warning for each weak secret and each harmful byte order mark, without the secret itself.
     pub fn warnings(&self) -> Vec<String> {
-        let Source::Lines { origin, has_marked_comment } = &self.source else {
+        let Source::Lines { origin } = &self.source else {
             return vec![
                 "anyone who reaches this port can join the mesh and take its addresses (--open-to-anyone)"
                     .to_owned(),
@@ -206,12 +201,6 @@ impl Secrets {
                      output of `openssl rand -base64 32`"
                 ));
             }
-        }
-        if *has_marked_comment {
-            warnings.push(format!(
-                "{origin} has a byte order mark before a comment or an empty line: older agents use that line as their \
-                 secret, and are refused; save it as UTF-8 without the mark on all nodes"
-            ));
         }
         if self.texts.iter().any(|text| has_blanks_after_mark(text)) {
             warnings.push(format!(

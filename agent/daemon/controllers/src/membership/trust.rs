@@ -65,7 +65,6 @@ const EMPTY_TOKEN: &str = "WEAVE_TOKEN is empty, so this node would start a mesh
                            or `weave token` prints; on the first node of a mesh, remove the variable";
 
 /// How a start gets its secret.
-#[expect(clippy::large_enum_variant, reason = "an agent has only one")]
 enum Action {
     /// Takes it from an option, or from Kubernetes.
     UseConfigured,

@@ -22,8 +22,7 @@ fn comment_is_no_secret_in_any_encoding() {
             std::fs::write(&file, &bytes).unwrap();
             let secrets = Secrets::from_file(file.path()).unwrap();
             assert_eq!(*secrets.texts, ["Rr3pn1l0zH9lJv2gMrhT6w=="]);
-            let is_named = secrets.warnings().concat().contains("byte order mark before a comment");
-            assert_eq!(is_named, bytes.starts_with("\u{feff}".as_bytes()));
+            assert_eq!(secrets.warnings(), [""; 0]);
         }
     }
 }
