@@ -10,8 +10,8 @@
 //! A *request* is padded so that it is as long on the underlay as a pod's packet of the given length. The
 //! *reply* has the same nonce and length, and no padding. A *key confirmation* needs no reply: it shows that
 //! the sender has the keys of a new session. In an *urgent* request, byte 2 is 1: packets from the sender's
-//! pods to the receiver may be lost. In a reply, byte 3 is 1 if the sender also answers [probes in
-//! TCP](crate::tcp).
+//! pods to the receiver may be lost. In a reply, byte 3 is always 1. Without it, an agent of 0.6.0 would
+//! send no [probes in TCP](crate::tcp).
 
 /// The version of this layout.
 const VERSION: u8 = 1;
@@ -41,10 +41,7 @@ pub enum Kind {
         urgent: bool,
     },
     /// Answers the request with the same nonce.
-    Reply {
-        /// Whether the sender also answers probes in TCP. Agents before 0.5.0 do not.
-        answers_tcp: bool,
-    },
+    Reply,
     /// Shows that the sender has the keys of a new session.
     KeyConfirmation,
 }
@@ -98,9 +95,9 @@ impl ProbePacket {
         Self { kind: Kind::Request { urgent: false }, nonce, len }
     }
 
-    /// Returns the reply to this request. This agent always answers probes in TCP.
+    /// Returns the reply to this request.
     pub const fn reply(self) -> Self {
-        Self { kind: Kind::Reply { answers_tcp: true }, ..self }
+        Self { kind: Kind::Reply, ..self }
     }
 
     /// Encodes the packet without its padding.
@@ -112,9 +109,9 @@ impl ProbePacket {
                 bytes[KIND_OFFSET] = KIND_REQUEST;
                 bytes[URGENT_OFFSET] = urgent.into();
             }
-            Kind::Reply { answers_tcp } => {
+            Kind::Reply => {
                 bytes[KIND_OFFSET] = KIND_REPLY;
-                bytes[ANSWERS_TCP_OFFSET] = answers_tcp.into();
+                bytes[ANSWERS_TCP_OFFSET] = 1;
             }
             Kind::KeyConfirmation => bytes[KIND_OFFSET] = KIND_KEY_CONFIRMATION,
         }
@@ -132,7 +129,7 @@ impl ProbePacket {
         }
         let kind = match packet[KIND_OFFSET] {
             KIND_REQUEST => Kind::Request { urgent: packet[URGENT_OFFSET] == 1 },
-            KIND_REPLY => Kind::Reply { answers_tcp: packet[ANSWERS_TCP_OFFSET] == 1 },
+            KIND_REPLY => Kind::Reply,
             KIND_KEY_CONFIRMATION => Kind::KeyConfirmation,
             _ => return None,
         };
@@ -149,12 +146,17 @@ mod tests {
     use super::*;
 
     #[test]
+    fn reply_announces_that_probes_in_tcp_are_answered() {
+        let reply = ProbePacket { kind: Kind::Reply, nonce: 0, len: 0 };
+        assert_eq!(reply.to_bytes()[..4], [1, 2, 0, 1]);
+    }
+
+    #[test]
     fn encoded_packets_are_decoded_and_others_are_refused() {
         for kind in [
             Kind::Request { urgent: false },
             Kind::Request { urgent: true },
-            Kind::Reply { answers_tcp: false },
-            Kind::Reply { answers_tcp: true },
+            Kind::Reply,
             Kind::KeyConfirmation,
         ] {
             let packet = ProbePacket { kind, nonce: 0x0102_0304_0506_0708, len: 1440 };

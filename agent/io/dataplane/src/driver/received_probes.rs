@@ -25,7 +25,7 @@ impl Driver {
         content: &[u8],
     ) {
         let Some(packet) = ProbePacket::parse(content) else { return };
-        if !matches!(packet.kind, Kind::Reply { .. }) {
+        if packet.kind != Kind::Reply {
             self.report_contact(peer, from);
         }
         self.note_port(session, from, packet);
@@ -39,7 +39,7 @@ impl Driver {
                     self.emit(DriverEvent::UrgentProbe(peer));
                 }
             }
-            Kind::Reply { .. } => {
+            Kind::Reply => {
                 let method = match from {
                     RecordSource::Udp(..) | RecordSource::Relay(_) => Method::Sleeve,
                     RecordSource::Quic(_) => Method::Quic,
@@ -60,7 +60,7 @@ impl Driver {
         }
         self.update_port_choice(session, |choice| match packet.kind {
             Kind::Request { .. } => choice.handle_request(port),
-            Kind::Reply { .. } => choice.handle_reply(port),
+            Kind::Reply => choice.handle_reply(port),
             Kind::KeyConfirmation => {}
         });
     }
@@ -98,7 +98,7 @@ impl Driver {
                     self.emit(DriverEvent::UrgentProbe(from));
                 }
             }
-            Kind::Reply { .. } => self.on_probe_reply(from, packet, Method::FastDp),
+            Kind::Reply => self.on_probe_reply(from, packet, Method::FastDp),
             Kind::KeyConfirmation => {}
         }
     }
@@ -135,7 +135,7 @@ impl Driver {
     /// packets.
     fn report_reply(&mut self, probe: Probe, packet: ProbePacket, tested: TestedPath, now: Instant) {
         let TestedPath { peer, method } = tested;
-        if probe.path == Path::direct(method) && self.can_test_offloads(tested, packet) {
+        if probe.path == Path::direct(method) && self.can_test_offloads(tested) {
             let damages_packets = self.offload_tests.failed().contains(&tested);
             let is_selected = self.table.route(peer).is_some_and(|route| route.path == probe.path);
             if damages_packets || is_selected {
@@ -150,11 +150,10 @@ impl Driver {
         self.emit(DriverEvent::ProbeReply(reply));
     }
 
-    /// Returns whether the offloads can be tested on the path on which `reply` has arrived.
-    fn can_test_offloads(&self, path: TestedPath, reply: ProbePacket) -> bool {
+    /// Returns whether the offloads can be tested on a path.
+    fn can_test_offloads(&self, path: TestedPath) -> bool {
         match path.method {
-            Method::FastDp => matches!(reply.kind, Kind::Reply { answers_tcp: true }),
-            Method::Sleeve => true,
+            Method::FastDp | Method::Sleeve => true,
             Method::Quic => {
                 self.quic_connection(path.peer).is_some_and(|quic| quic.protocol() == Protocol::Udp)
             }

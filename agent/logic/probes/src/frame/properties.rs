@@ -22,7 +22,7 @@ const TCP_CHECKSUM: usize = TCP_START + 16;
 fn probe() -> impl Strategy<Value = ProbePacket> {
     let kind = prop_oneof![
         any::<bool>().prop_map(|urgent| Kind::Request { urgent }),
-        any::<bool>().prop_map(|answers_tcp| Kind::Reply { answers_tcp }),
+        Just(Kind::Reply),
         Just(Kind::KeyConfirmation),
     ];
     (kind, any::<u64>(), any::<u32>()).prop_map(|(kind, nonce, len)| ProbePacket { kind, nonce, len })
