@@ -58,7 +58,6 @@ pub struct Status {
     /// The incarnation: how often the agent has started.
     pub uid: PeerUid,
     /// What is wrong now, the worst first.
-    #[serde(default)]
     pub problems: Vec<ProblemStatus>,
     /// Why no pod can be attached yet, one sentence per reason. Empty if the agent is ready.
     pub waiting_for: Vec<String>,
@@ -75,10 +74,8 @@ pub struct Status {
     /// What the agent manages on this node.
     pub node: NodeStatus,
     /// The tunnels in user space. `None` if there are none, or nothing was counted yet.
-    #[serde(default)]
     pub tunnels: Option<TunnelStatus>,
     /// The packets of pods from all peers since the agent started, by transport: `vxlan` or `tunnel`.
-    #[serde(default)]
     pub received: BTreeMap<String, ReceivedTraffic>,
     /// Number of peers that are left out, with their shares, ranges and counters. Only the answer to another
     /// agent's query has it, in a mesh of more than 200 nodes.

@@ -26,7 +26,6 @@ pub struct CheckReport {
     /// Number of these peers to which packets must be encrypted.
     pub encrypted: usize,
     /// Number of these peers to which it has also sent IPv6 packets.
-    #[serde(default)]
     pub ipv6: usize,
     /// The problems, by peer.
     pub findings: Vec<Finding>,

@@ -110,7 +110,7 @@ pub enum Query {
     /// Requests the status document ([`Status`](crate::local::status::Status)). Of the other peers, it has no
     /// links, because each peer reports its own. Above 200 nodes, it lists only some of the other peers.
     Status {
-        /// Whether the version and the problems are enough. Agents before 0.4.0 ignore this.
+        /// Whether the version and the problems are enough.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         brief: bool,
     },
@@ -118,7 +118,7 @@ pub enum Query {
     Log {},
     /// Requests the time of the node's clock, in seconds since 1970.
     Clock {},
-    /// Requests the version of the agent, as a text. An agent of 0.2.0 has it only in its status.
+    /// Requests the version of the agent, as a text.
     Version {},
     /// Requests which changes the peer's member list includes, and whether it has applied them. The answer is
     /// `null` if it has no list.
@@ -131,7 +131,6 @@ pub enum Query {
         /// All peers.
         peers: BTreeSet<PeerName>,
         /// If it is not empty, only paths from or to these peers are tested.
-        #[serde(default)]
         only: BTreeSet<PeerName>,
     },
     /// Requests a port for a test connection ([`ProbePort`](super::check::ProbePort)).

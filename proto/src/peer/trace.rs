@@ -12,7 +12,6 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TracePacket {
     /// The address of the pod that it seems to come from. `None` for the node's own address in the overlay.
-    #[serde(default)]
     pub from: Option<IpAddr>,
     /// The destination. The source has the same family. Agents without IPv6 refuse an IPv6 address.
     pub to: IpAddr,
@@ -20,7 +19,6 @@ pub struct TracePacket {
     pub content: PacketContent,
     /// Packets with the same number have the same source port, by which nodes recognise them. With `None`,
     /// the port is random.
-    #[serde(default)]
     pub flow: Option<u64>,
 }
 
@@ -59,11 +57,9 @@ pub struct TraceReport {
     /// The address and port to which the node has translated the destination, such as a pod behind a Service.
     pub translated: Option<SocketAddr>,
     /// The source of the packet. For pings, the port is their identifier.
-    #[serde(default)]
     pub source: Option<SocketAddr>,
     /// The packet was accepted, but the pod's own packets to this destination do not leave by weave's
-    /// interface. Agents before 0.6.0 do not test that.
-    #[serde(default)]
+    /// interface.
     pub is_routed_elsewhere: bool,
 }
 

@@ -16,9 +16,6 @@ pub const QUERY: Query = Query::Status { brief: true };
 pub const NODE_TIMEOUT: u32 = 3;
 /// The number of nodes that are asked at the same time.
 pub const MAX_PARALLEL: u32 = 32;
-/// The beginning of the warning that a node sends in place of its problems, if the asking node may not read
-/// them. It must not change, because agents of 0.4.0 recognise such an answer by this text.
-pub const ONLY_PATHS: &str = "this status has only the paths to other nodes";
 /// Limits what one node can add to a report: its problems, and the characters of each text.
 const MAX_PROBLEMS: usize = 16;
 const MAX_TEXT_LENGTH: usize = 1000;
@@ -63,16 +60,15 @@ pub struct HealthAnswer {
     started_at: u64,
     problems: Vec<ProblemStatus>,
     waiting_for: Vec<String>,
-    /// Only the presence of this field and the next matters: see [`Self::is_restricted`].
+    /// Only the presence of a warning matters: see [`Self::is_restricted`].
     warnings: Vec<IgnoredAny>,
-    ipam: Option<IgnoredAny>,
 }
 
 impl HealthAnswer {
-    /// Returns whether the node has withheld its problems. Agents of all versions then send a warning, and no
-    /// allocator. A [`brief`] status has no warnings, and a whole one has the allocator.
+    /// Returns whether the node has withheld its problems. It then sends a warning, which a [`brief`] status
+    /// never has.
     const fn is_restricted(&self) -> bool {
-        !self.warnings.is_empty() && self.ipam.is_none()
+        !self.warnings.is_empty()
     }
 }
 
@@ -172,8 +168,7 @@ mod tests {
     #[test]
     fn only_a_restricted_status_counts_as_hidden() {
         let whole = Status { problems: Vec::new(), warnings: vec!["any text".to_owned()], ..sample() };
-        assert!(!is_hidden(&whole));
         assert!(!is_hidden(&brief(&whole)));
-        assert!(is_hidden(&Status { ipam: None, ..whole }));
+        assert!(is_hidden(&Status { warnings: whole.warnings.clone(), ..brief(&whole) }));
     }
 }

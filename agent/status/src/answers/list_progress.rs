@@ -13,7 +13,6 @@ pub struct ListProgress {
     pub seen: SeenStamps,
     pub applied: Applied,
     /// Whether the node cannot write its store, so that a restart may lose the list.
-    #[serde(default)]
     pub is_unsaved: bool,
 }
 

@@ -58,7 +58,7 @@ pub struct PublishedPort {
     pub protocol: Protocol,
 }
 
-/// An item of the answer to `Query::Find`. Agents before 0.5.0 send and read only the allocation.
+/// An item of the answer to `Query::Find`.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct FoundContainer {
     #[serde(flatten)]

@@ -68,7 +68,7 @@ pub(super) fn faulty_drops(names: &Names) -> [FaultyDrop; 8] {
         FaultyDrop {
             reason: BAD_CHECKSUM,
             summary: "VXLAN packets of other nodes are dropped, because their checksums are wrong",
-            remedy: "the usual cause is the sender's NIC, which agents from 0.5.0 on work around; on older nodes whose pods cannot connect to this one, run `ethtool -K DEVICE tx off` for the NIC".to_owned(),
+            remedy: "the usual cause is the sender's NIC, which its agent works around; if a node's pods still cannot connect to this one, run `ethtool -K DEVICE tx off` for its NIC".to_owned(),
         },
     ]
 }

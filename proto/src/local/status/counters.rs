@@ -26,10 +26,8 @@ pub struct TunnelStatus {
     /// How often the kernel did not support a fast path, by kind.
     pub fallbacks: BTreeMap<String, u64>,
     /// The counters by peer. Peers without packets and drops are left out.
-    #[serde(default)]
     pub peers: BTreeMap<PeerName, PeerTraffic>,
     /// The peers whose packets are encrypted with keys that should have been replaced.
-    #[serde(default)]
     pub overdue_keys: BTreeMap<PeerName, OverdueKeys>,
 }
 
@@ -58,7 +56,6 @@ pub struct SessionStatus {
     /// Number of authentic records from the peer, including probes.
     pub opened_records: u64,
     /// How often the keys for packets to the peer were replaced.
-    #[serde(default)]
     pub rekeys: u64,
 }
 

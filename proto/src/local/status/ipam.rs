@@ -37,15 +37,15 @@ pub struct IpamStatus {
     /// Containers of this node whose address now belongs to another peer. They have no connectivity.
     #[serde(default)]
     pub lost: Vec<AllocationStatus>,
-    /// About how many addresses are free on this peer and the reachable ones. `None` if an older agent sent
-    /// the document.
+    /// About how many addresses are free on this peer and the reachable ones. `None` before the initial
+    /// allocation.
     #[serde(default)]
     pub free: Option<u64>,
     /// Number of recently freed addresses that are not used again yet.
     pub quarantined: u64,
     /// The waiting requests and their reasons. A request for a certain address starts with `claim`.
     pub pending: Vec<String>,
-    /// Number of waiting requests for a certain address. `None` if an older agent sent the document.
+    /// Number of waiting requests for a certain address. Only a saved document can lack it.
     #[serde(default)]
     pub pending_claims: Option<usize>,
     /// Rejected updates since the start, by reason.

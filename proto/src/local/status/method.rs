@@ -38,31 +38,24 @@ pub struct MethodStatus {
     /// Whether packets are encrypted.
     pub encrypted: bool,
     /// Whether they must be.
-    #[serde(default)]
     pub encryption_required: bool,
     /// The relay, if there is one.
-    #[serde(default)]
     pub via: Option<PeerName>,
     /// The method that carries the packets to the relay, if there is one.
-    #[serde(default)]
     pub by: Option<String>,
     /// Faster methods that both peers support, but whose probes get no reply.
-    #[serde(default)]
     pub blocked: Vec<MethodName>,
     /// What is between the two nodes and rules out faster methods. Missing if nothing is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub obstacle: Option<Obstacle>,
     /// The smoothed round trip time of its probes in microseconds. `None` before the first reply.
-    #[serde(default)]
     pub round_trip_us: Option<u64>,
     /// The recent packet loss. Missing unless the path has carried traffic for about a minute.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<LossStatus>,
     /// The other methods, best first.
-    #[serde(default)]
     pub rejected: Vec<RejectedMethod>,
     /// The encrypted session with the peer, if there is one. The method need not use it.
-    #[serde(default)]
     pub session: Option<SessionStatus>,
 }
 
@@ -132,7 +125,6 @@ pub struct RejectedMethod {
     /// Why it is not selected, with the remedy if there is one.
     pub reason: String,
     /// Whether its probes get no reply.
-    #[serde(default)]
     pub is_silent: bool,
 }
 

@@ -17,7 +17,6 @@ pub struct NodeStatus {
     /// The bridge's name.
     pub bridge: String,
     /// The bridge's MAC address, once it exists.
-    #[serde(default)]
     pub bridge_mac: Option<String>,
     /// The node's own address in the overlay, once it has one.
     pub address: Option<IpAddr>,
@@ -25,13 +24,10 @@ pub struct NodeStatus {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv6_range: Option<Cidr>,
     /// Whether new Kubernetes pods get no IPv4 address (`--ipv6-only`).
-    #[serde(default)]
     pub ipv6_only: bool,
     /// Whether that address is closed to containers (`weave hide`).
-    #[serde(default)]
     pub hidden: bool,
     /// The addresses that `weave expose ADDRESS` has added, in ascending order.
-    #[serde(default)]
     pub extra_addresses: Vec<IpAddr>,
     /// The largest packet that a pod can send, in bytes.
     pub mtu: Option<u32>,
@@ -40,7 +36,6 @@ pub struct NodeStatus {
     /// Objects that the agent could not configure, each with the error.
     pub problems: Vec<String>,
     /// Effects of other programs on the packets of pods, one sentence each with the remedy.
-    #[serde(default)]
     pub warnings: Vec<String>,
     /// How often something was missing or changed and was repaired, by kind of object.
     pub repairs: BTreeMap<String, u64>,
@@ -48,23 +43,18 @@ pub struct NodeStatus {
     pub drops: BTreeMap<String, u64>,
     /// The pods whose packets were dropped for their source address in the last minute, as `NAME at ADDRESS`,
     /// by reason.
-    #[serde(default)]
     pub dropped_pods: BTreeMap<String, Vec<String>>,
     /// The three pods that have sent the most in the last ten seconds, as `NAME at ADDRESS`, with their bits
     /// per second. Pods below 1 Mbit/s are left out.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub top_senders: BTreeMap<String, u64>,
     /// The packets that arrived by VXLAN, by peer.
-    #[serde(default)]
     pub vxlan_peers: BTreeMap<PeerName, PeerTraffic>,
     /// The network policies. `None` if the agent does not enforce them.
-    #[serde(default)]
     pub policies: Option<PolicyStatus>,
     /// The cache that lets packets of busy flows skip the firewall. `None` if the agent has none.
-    #[serde(default)]
     pub flow_cache: Option<FlowCacheStatus>,
     /// The log of connections. `None` if it is off.
-    #[serde(default)]
     pub flow_log: Option<FlowLogStatus>,
     /// The routes through other nodes that the kernel has, the longest prefix first. Missing without routes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

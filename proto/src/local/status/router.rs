@@ -108,7 +108,6 @@ pub struct ConnectionStatus {
     /// Whether this peer opened the connection.
     pub outbound: bool,
     /// Whether the connection uses TCP. The address may then be that of a proxy.
-    #[serde(default)]
     pub tcp: bool,
     /// The state of the connection.
     pub state: ConnectionState,
@@ -119,7 +118,6 @@ pub struct ConnectionStatus {
     /// The error, or what the connection waits for. Empty if it is established.
     pub info: String,
     /// Whether the connection failed because the two peers have different cluster secrets.
-    #[serde(default)]
     pub other_secret: bool,
     /// Whether no UDP packet has come back in the last attempt. Left out if false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -187,7 +185,6 @@ pub struct PeerStatus {
     #[cfg_attr(test, schemars(with = "Vec<PeerLinkStatus>"))]
     pub links: Arc<[PeerLinkStatus]>,
     /// The method that carries packets to its pods. `None` for this peer itself.
-    #[serde(default)]
     pub method: Option<MethodStatus>,
 }
 
@@ -200,7 +197,6 @@ pub struct PeerLinkStatus {
     /// Its host name, if known.
     // The agent stores `None` to save memory: peers can advertise a million links in all. The name is filled
     // in when JSON is printed.
-    #[serde(default)]
     pub nickname: Option<Nickname>,
     /// The other end's address, as the advertisement's peer sees it.
     pub address: SocketAddr,

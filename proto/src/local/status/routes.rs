@@ -18,16 +18,12 @@ pub struct RouteStatus {
     /// The state of each exit node, in the order of `via`.
     pub exits: Vec<ExitStatus>,
     /// What else keeps the route from working on this node, one sentence each with the fix.
-    #[serde(default)]
     pub problems: Vec<String>,
     /// The node's DNS servers. A default route leaves queries to them alone. Empty for other routes.
-    #[serde(default)]
     pub resolvers: Vec<IpAddr>,
     /// The addresses of the route's containers that have a second network, by which its destination is refused.
-    #[serde(default)]
     pub with_second_network: Vec<IpAddr>,
     /// Docker's containers in the route's namespaces that are in no network of weave, so that it does not apply to them.
-    #[serde(default)]
     pub unattached: Vec<String>,
 }
 
@@ -40,7 +36,6 @@ pub struct ExitStatus {
     /// Whether it can carry the route.
     pub state: ExitState,
     /// Details of a state other than `ready`, such as "it has no route to 192.168.7.0/24".
-    #[serde(default)]
     pub reason: Option<String>,
 }
 

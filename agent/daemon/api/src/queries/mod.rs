@@ -215,7 +215,7 @@ fn only_paths(status: Status, denial: &Failure) -> Status {
         router: status.router,
         omitted_peers: status.omitted_peers,
         waiting_for: status.waiting_for,
-        warnings: vec![format!("{}: {denial}", health::ONLY_PATHS)],
+        warnings: vec![format!("this status has only the paths to other nodes: {denial}")],
         ..Status::starting(status.name, status.nickname, status.uid)
     }
 }
