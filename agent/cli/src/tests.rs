@@ -378,10 +378,10 @@ fn prime_waits_for_an_agent_that_is_still_starting() {
 #[test]
 fn version_shows_both_programs() {
     let node = node();
-    assert_eq!(node.weave(&["version"]).out, format!("weave {VERSION}\nagent 0.2.0\n"));
+    assert_eq!(node.weave(&["version"]).out, format!("weave {VERSION}\nagent 0.6.0\n"));
     assert_eq!(
         node.weave(&["version", "--json"]).out,
-        format!("{{\"agent\":\"0.2.0\",\"weave\":\"{VERSION}\"}}\n")
+        format!("{{\"agent\":\"0.6.0\",\"weave\":\"{VERSION}\"}}\n")
     );
     let dir = tempfile::tempdir().unwrap();
     let output = weave(&FakeBackend::default(), &["version", "--run-dir", dir.path().to_str().unwrap()]);

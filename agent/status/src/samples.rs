@@ -173,7 +173,7 @@ fn flow_log() -> FlowLogStatus {
 /// Returns the status of a node with two pods, in a mesh of three peers. The third is unreachable.
 pub fn sample() -> Status {
     let mut status = Status::starting(peer(1), nickname(1), PeerUid(4));
-    status.version = "0.2.0".to_owned();
+    status.version = "0.6.0".to_owned();
     status.wire = WireStatus { lowest: WireVersion(1), highest: WireVersion(1) };
     status.started_at = 1_795_250_000;
     status.waiting_for.clear();

@@ -7,8 +7,8 @@
 //! | is unhealthy | is healthy, or has an unknown health |
 //!
 //! So the members of a cluster find each other while they wait for a quorum, when none of them is healthy. The
-//! health is unknown without a health check, and on agents up to 0.5.0 unless the check fails. Such a replica
-//! may be starting too, so it must not hide those that are.
+//! health is unknown without a health check. Such a replica may be starting too, so it must not hide those
+//! that are.
 //!
 //! Only the responding node knows which replicas a name has for its client. So the names of a container stay in
 //! its node's listing, next to a *mark* with its health: an entry without an address. A *listing* is one peer's
@@ -19,7 +19,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use weave_proto::peer::directory::{CONTAINER_LEN, Listing, NameEntry};
 
-/// Ends the names of all marks, because 0.5.0 would show an entry with another ending as a DNS name.
+/// Ends the names of all marks. Peers would show an entry with another ending as a DNS name.
 const MARK_SUFFIX: &str = ".unhealthy";
 
 /// The state of a container's health check.

@@ -1,8 +1,8 @@
 //! Finds the namespace of the container behind a DNS name.
 //!
 //! A container's [identity](weave_proto::identity) has its namespace. But a DNS name can arrive before the
-//! identity, and agents of 0.2.0 publish identities only if they have a policy directory. The namespace is
-//! then derived from the name that Compose gives a container, `PROJECT-SERVICE-NUMBER`.
+//! identity. The namespace is then derived from the name that Compose gives a container,
+//! `PROJECT-SERVICE-NUMBER`.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

@@ -20,8 +20,7 @@ use super::admission::MAX_HANDSHAKES;
 use super::tls::{SERVER_NAME, Trust};
 use super::udp_socket::QuicSocket;
 
-/// QUIC's own idle timeout. The module `watchdog` closes a dead connection sooner. The shorter value of the
-/// two ends applies, which is 2 s with an agent of 0.2.0.
+/// QUIC's own idle timeout. The module `watchdog` closes a dead connection sooner.
 const IDLE_TIMEOUT_MILLIS: u32 = 60_000;
 
 /// Maximum number of unacknowledged bytes per link and direction. The IPAM state of a thousand peers has 2 MB

@@ -11,8 +11,7 @@
 //! | either, over TCP | as above | 15 s |
 //!
 //! Only the dialer probes a link that is watched closely. Its probes are datagrams, so the other end knows
-//! when each one arrives. That end begins to probe when one is late. Agents of 0.3.0 accept no datagrams on
-//! links, so both ends probe there.
+//! when each one arrives. That end begins to probe when one is late.
 
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;

@@ -50,7 +50,7 @@ impl ClockShift {
         Self { seconds: to.wrapping_sub(from).cast_signed() }
     }
 
-    /// Converts seconds. The result is never 0, which earlier releases read as no time.
+    /// Converts seconds. The result is never 0, which stands for no time in a saved log.
     pub(crate) fn apply(self, time: u64) -> u64 {
         time.saturating_add_signed(self.seconds).max(1)
     }

@@ -68,7 +68,7 @@ impl Observation {
     }
 }
 
-/// An [`Observation`] in the format of the log's file, which earlier releases also read.
+/// An [`Observation`] in the format of the log's file.
 #[derive(Serialize, Deserialize)]
 struct SavedObservation {
     connections: u64,

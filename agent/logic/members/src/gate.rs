@@ -38,7 +38,7 @@ const COMPARISON_TIMEOUT: Duration = Duration::from_secs(5);
 struct Connection {
     name: PeerName,
     key: PeerKey,
-    /// Whether the peer has [`Features::MEMBERS`]. An agent of 0.2.0 lacks it.
+    /// Whether the peer has [`Features::MEMBERS`]. Agents in Kubernetes and external nodes lack it.
     reads_lists: bool,
     transfer: exchange::Transfer,
     /// `Some` until a list admits the key.

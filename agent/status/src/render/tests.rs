@@ -23,7 +23,7 @@ fn summary_of_a_working_node() {
          connections` lists all attempts; `weave forget` ends those to a wrong address
         Warning: the disk is full (since 2026/11/21 09:33:20 UTC)
 
-        Version: 0.2.0
+        Version: 0.6.0
           Ready: yes
 
         Service: router
@@ -81,10 +81,10 @@ fn control_trust_names_invitations_only_while_locked() {
 #[test]
 fn summary_of_a_starting_agent() {
     let mut status = Status::starting(peer(1), nickname(1), PeerUid(1));
-    status.version = "0.2.0".to_owned();
+    status.version = "0.6.0".to_owned();
     assert_eq!(
         text(&status, View::Summary),
-        "        Version: 0.2.0
+        "        Version: 0.6.0
           Ready: no, waiting for the agent to finish starting
 
         Service: router

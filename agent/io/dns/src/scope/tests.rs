@@ -215,7 +215,7 @@ fn random_names_of_one_namespace_displace_no_other_service() {
     assert!(jobs.iter().filter(|job| known.services.contains(job, "ci")).count() < 10_000);
 }
 
-/// Node 0 runs 0.2.0, and lists no identities. The containers of node 2 have chosen names that do not show their projects.
+/// The identities of node 0 never arrive. The containers of node 2 have chosen names that do not show their projects.
 const NODE_COUNT: u8 = 3;
 
 /// Each node has one address, which the `db` of either project can get.

@@ -70,8 +70,8 @@ impl Ipam {
     }
 }
 
-/// Returns the stored unsaved ranges that have no allocation. An agent of 0.1.0 does not hold ranges back,
-/// and may have allocated from them after a rollback. Such a range must stay usable for its containers.
+/// Returns the stored unsaved ranges that have no allocation. A store that 0.1.0 has written after a rollback
+/// can have allocations in them. Such a range must stay usable for its containers.
 pub(super) fn restore(stored: &Restored) -> Vec<AddressRange> {
     let mut unsaved = stored.unsaved.clone();
     unsaved.retain(|range| !stored.allocations.iter().any(|allocation| range.contains(allocation.address)));

@@ -75,7 +75,7 @@ weave_problems{kind="dropped_packets",severity="warning"} 0.0
 weave_problems{kind="failed_exit_node",severity="warning"} 0.0
 weave_problems{kind="warning",severity="warning"} 0.0
 weave_warnings 0.0
-weave_build_info{version="0.2.0"} 1.0
+weave_build_info{version="0.6.0"} 1.0
 weave_start_time_seconds 1795250000.0
 weave_connections{state="established",type="fastdp",encryption=""} 1.0
 weave_connections{state="pending",type="unknown",encryption=""} 1.0
