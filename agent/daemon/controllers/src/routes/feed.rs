@@ -92,3 +92,54 @@ impl RouteFeed {
         self.file.write_json_async(routes).await.is_ok()
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+    use weave_lab::releases::{archives_with, assert_contains, stored_texts, unpack};
+    use weave_proto::routes::SETTING;
+    use weave_state_files::data_dir::LOCKED;
+    use weave_state_files::identity::Machine;
+    use weave_store::Store;
+
+    use super::*;
+
+    #[test]
+    fn released_routes_of_a_cluster_are_read_whole() {
+        let mut count = 0;
+        for text in stored_texts(ROUTES.name) {
+            let dir = tempfile::tempdir().unwrap();
+            std::fs::write(dir.path().join(ROUTES.name), &text).unwrap();
+            let feed = RouteFeed::new(dir.path(), &Notes::default());
+
+            feed.load_saved(true);
+
+            let routes = feed.current().unwrap();
+            assert_contains(&json!(routes), &text.parse().unwrap());
+            count += routes.len();
+        }
+        assert!(count > 0, "no release has saved a route");
+    }
+
+    #[test]
+    fn released_routes_of_a_locked_mesh_are_read_whole() {
+        let mut count = 0;
+        for archive in archives_with(LOCKED.name) {
+            let dir = tempfile::tempdir().unwrap();
+            unpack(&archive, dir.path());
+            let (_, loaded) = Store::open(dir.path(), &Machine::named("golden")).unwrap();
+            let lists = weave_members::Lists::new(std::sync::Arc::new(loaded.identity), loaded.members.lists);
+            let list = lists.current().unwrap();
+            let feed = RouteFeed::new(dir.path(), &Notes::default());
+
+            feed.follow_list(list);
+
+            let routes = feed.current().unwrap();
+            let stored = list.settings.value.get(SETTING).map(|text| text.parse::<Value>().unwrap());
+            // An exit node has its peer only if its stored key is that of a member.
+            assert_contains(&json!(routes), &stored.map_or(json!([]), |stored| stored["routes"].clone()));
+            count += routes.len();
+        }
+        assert!(count > 0, "no release has signed a route");
+    }
+}

@@ -11,7 +11,7 @@ use weave_lab::releases::{self, assert_contains};
 use weave_members::{Lists, Received, RequestState, StoredLists, check_request, policy_hash};
 use weave_peer::{JoinToken, Secrets};
 use weave_policy::ClusterState;
-use weave_proto::local::cni::{PENDING_DELS, PendingDel};
+use weave_proto::local::cni::{HostPorts, PENDING_DELS, PendingDel};
 use weave_proto::local::status::IpamStatus;
 use weave_proto::name::bytes_to_hex;
 use weave_reporting::notes::Notes;
@@ -151,6 +151,7 @@ async fn released_files_next_to_the_store_are_read_whole() {
         data_dir::SECRET_HISTORY,
         data_dir::USED_TOKENS,
         data_dir::RESTORE,
+        data_dir::ROUTES,
     ];
     for Golden { dir, .. } in unpack(|_| true) {
         let attachments: Vec<_> =
@@ -186,6 +187,24 @@ async fn released_files_next_to_the_store_are_read_whole() {
             assert_contains(&read, &read_json(&path));
         }
     }
+}
+
+#[test]
+fn released_host_ports_lead_to_their_pods() {
+    let mut pairs = Vec::new();
+    for Golden { dir, report } in unpack(|_| true) {
+        for attachment in AttachmentFiles::new(dir.path()).list() {
+            let ports = serde_json::from_value::<Option<HostPorts>>(json!(attachment)["host_ports"].take());
+            let Some(ports) = ports.unwrap() else { continue };
+            let allocations = report["ipam"]["allocations"].as_array().unwrap();
+            assert!(allocations.iter().any(|allocation| allocation["address"] == json!(ports.addresses[0])));
+            for mapping in &ports.mappings {
+                pairs.extend(mapping.port_pairs().map(|pair| (mapping.host_address, pair)));
+            }
+        }
+    }
+    assert!(pairs.contains(&(None, (8080, 80))), "{pairs:?}");
+    assert!(pairs.contains(&(Some([127, 0, 0, 1].into()), (5353, 53))), "{pairs:?}");
 }
 
 #[test]
