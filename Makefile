@@ -24,10 +24,8 @@ CARGO_AS_USER := $(AS_USER) cargo
 export ONLY ?=
 export STAGE ?= $(if $(ONLY),both,short)
 
-# Only long tests run the releases before the last one.
-LAST_RELEASE := 0.5.0
-OLDER_RELEASES := 0.4.0 0.3.0 0.2.0
-RELEASES = $(LAST_RELEASE) $(if $(filter short,$(STAGE)),,$(OLDER_RELEASES))
+# The release from which the tests upgrade.
+LAST_RELEASE := 0.6.0
 
 include tests/prerequisites.mk
 
@@ -92,7 +90,7 @@ endef
 deb: build ## build the Debian package for this machine in target
 	$(call build-package,target/weave_$(VERSION)_$$(dpkg --print-architecture).deb)
 
-test-system: build downloads last-release ## run the tests with container runtimes, systemd, a browser and older releases (root)
+test-system: build downloads last-release ## run the tests with container runtimes, systemd, a browser and the last release (root)
 	@tests/run.sh test-system
 
 demo-clean: prerequisites ## remove the nodes that `make demo KEEP=1` kept (root)
@@ -126,7 +124,7 @@ k8s-downloads: prerequisites
 	tests/netns/fetch-runtimes.sh
 
 last-release: test-programs
-	for version in $(RELEASES); do tests/netns/fetch-release.sh $$version; done
+	tests/netns/fetch-release.sh $(LAST_RELEASE)
 
 test-unit: prerequisites ## run the first half of `make test`, which needs no release build (root)
 	@PROFILES=default tests/run.sh test

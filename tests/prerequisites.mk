@@ -30,17 +30,17 @@ NEEDS_test-programs = $(COMPILER)
 NEEDS_test-cargo = $(COMPILER) namespaces disk=7
 NEEDS_downloads = root debian
 NEEDS_k8s-downloads = root debian conda=kubelet
-NEEDS_last-release = $(COMPILER) git:git $(addprefix release=,$(RELEASES))
+NEEDS_last-release = $(COMPILER) git:git release=$(LAST_RELEASE)
 NEEDS_test-unit = $(NEEDS_test)
 NEEDS_test-netns = $(NEEDS_test)
-NEEDS_test-system = $(NEEDS_test) $(SYSTEM_TOOLS) debian disk=14 cache=$(if $(filter short,$(STAGE)),2,3) $(addprefix release=,$(RELEASES))
+NEEDS_test-system = $(NEEDS_test) $(SYSTEM_TOOLS) debian disk=14 cache=$(if $(filter short,$(STAGE)),2,3) release=$(LAST_RELEASE)
 NEEDS_k8s-test = $(NEEDS_test-system) conda=kubelet cache=3
 NEEDS_k8s-ci = $(NEEDS_k8s-test)
 NEEDS_k8s = $(NEEDS_test) $(SYSTEM_TOOLS) debian conda=kubelet cache=2 keep
 NEEDS_test-install = $(NEEDS_test) $(CNI_PLUGINS_PACKAGE) git
 NEEDS_test-image = rust root $(NETWORK) debian mmdebstrap:mmdebstrap dpkg-scanpackages:dpkg-dev disk=12 cache=3
 # The Dockerfile is built next to the results of the other parts.
-NEEDS_test-long = $(NEEDS_k8s-test) $(NEEDS_test-install) $(NEEDS_test-image) conda=kubeadm disk=22 $(addprefix release=,$(OLDER_RELEASES))
+NEEDS_test-long = $(NEEDS_k8s-test) $(NEEDS_test-install) $(NEEDS_test-image) conda=kubeadm disk=22
 NEEDS_test-vm = $(NEEDS_test) $(SYSTEM_TOOLS) $(ARM64_TOOLS) debian
 NEEDS_test-arm64 = $(COMPILER) $(ARM64_TOOLS) qemu-aarch64:qemu-user
 NEEDS_test-all = $(NEEDS_lint) $(NEEDS_test-long) $(NEEDS_test-vm)

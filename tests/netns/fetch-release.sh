@@ -33,8 +33,6 @@ in_clone archive "$commit" | tar -x -C "$work"
 # With today's profile, the release can use the dependencies that today's tests need anyway.
 sed -i '/^\[profile\./,$d' "$work/Cargo.toml"
 sed -n '/^\[profile\.dev\]/,$p' "$clone/Cargo.toml" | sed '/^\[profile\.release\]/,$d' >> "$work/Cargo.toml"
-# rtnetlink selects this feature of libc, on which most of them depend.
-sed -i 's/^libc = "0.2"$/libc = { version = "0.2", features = ["extra_traits"] }/' "$work/Cargo.toml"
 "$clone/tests/copy-dependencies.sh" "$compiled" "$work/target/debug"
 
 # An example selects the same features of dependencies as `--tests`, without building tests.

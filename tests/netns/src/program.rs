@@ -1,4 +1,4 @@
-//! A node's programs, in today's version or in that of a release. `fetch-release.sh` builds the releases.
+//! A node's programs, in today's version or in that of the last release, which `fetch-release.sh` builds.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -14,13 +14,6 @@ pub enum Version {
     Today,
     /// The last release.
     Released,
-    /// The newest release that ignores the labels of nodes, avoids no faulty offloads, and must be given its pod CIDR. The names of
-    /// its tests start with `long_`.
-    V0_4,
-    /// The only release with member lists, but without handover and full backups. The names of its tests start with `long_`.
-    V0_3,
-    /// The oldest release that today's agents accept. Only `make test-long` builds it, so the names of its tests start with `long_`.
-    Oldest,
 }
 
 impl Version {
@@ -28,10 +21,7 @@ impl Version {
     pub const fn number(self) -> &'static str {
         match self {
             Self::Today => env!("CARGO_PKG_VERSION"),
-            Self::Released => "0.5.0",
-            Self::V0_4 => "0.4.0",
-            Self::V0_3 => "0.3.0",
-            Self::Oldest => "0.2.0",
+            Self::Released => "0.6.0",
         }
     }
 }
@@ -40,29 +30,20 @@ impl Version {
 #[derive(Debug)]
 pub(crate) struct Program {
     /// In the order of [`Version`].
-    paths: [PathBuf; 5],
+    paths: [PathBuf; 2],
     chosen: AtomicUsize,
 }
 
 impl Program {
     pub(crate) fn new(name: &str, settings: &Settings) -> Self {
-        let released =
-            |version: Version| settings.cache.join("weave-releases").join(version.number()).join(name);
-        let paths = [
-            settings.binaries.join(name),
-            released(Version::Released),
-            released(Version::V0_4),
-            released(Version::V0_3),
-            released(Version::Oldest),
-        ];
+        let released = settings.cache.join("weave-releases").join(Version::Released.number());
+        let paths = [settings.binaries.join(name), released.join(name)];
         Self { paths, chosen: AtomicUsize::new(Version::Today as usize) }
     }
 
     pub(crate) fn choose(&self, version: Version) -> Result<()> {
         self.chosen.store(version as usize, Ordering::Relaxed);
-        let target =
-            if matches!(version, Version::Today | Version::Released) { "test-system" } else { "test-long" };
-        ensure!(self.path().is_file(), "{} is missing: run `make {target}`", self.path().display());
+        ensure!(self.path().is_file(), "{} is missing: run `make test-system`", self.path().display());
         Ok(())
     }
 

@@ -62,16 +62,6 @@ fn agents_that_start_together_get_equal_shares_and_nodes_become_ready() {
 #[test]
 #[ignore = "needs Kubernetes: make k8s-test"]
 fn agents_in_sequence_and_outside_machines_share_a_universe() {
-    check_shared_universe(Version::Released);
-}
-
-#[test]
-#[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
-fn long_outside_machines_join_a_cluster_with_the_oldest_release() {
-    check_shared_universe(Version::Oldest);
-}
-
-fn check_shared_universe(release: Version) {
     run_in_lab(|lab| {
         let cluster = Agents::start(lab, &["node1", "node2", "node3", "vm", "retired"])?;
         cluster.create_node(0)?;
@@ -84,7 +74,7 @@ fn check_shared_universe(release: Version) {
             Ok(())
         };
         eventually("the new Node is a target", || check_target_node2(true))?;
-        cluster.hosts[1].install(release, release)?;
+        cluster.hosts[1].install(Version::Released, Version::Released)?;
         cluster.launch(1)?;
         cluster.wait_ready(&cluster.hosts[1], 2)?;
         // The two addresses stand for a DNS name that follows the Nodes.

@@ -122,21 +122,11 @@ fn nodes_alone_give_the_pod_cidr_also_after_a_reset_of_the_cluster() {
 #[test]
 #[ignore = "needs Kubernetes: make k8s-test"]
 fn upgraded_mesh_keeps_its_pod_cidr_while_its_pods_run() {
-    check_pod_cidr_after_upgrade(Version::Released);
-}
-
-#[test]
-#[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
-fn long_mesh_of_0_4_keeps_its_pod_cidr_after_the_upgrade() {
-    check_pod_cidr_after_upgrade(Version::V0_4);
-}
-
-fn check_pod_cidr_after_upgrade(release: Version) {
     run_in_lab(|lab| {
         let agents = Agents::start(lab, &["node1"])?;
         let host = &agents.hosts[0];
         create_node_with(&agents, 0, &["10.244.0.0/24"])?;
-        host.install(release, Version::Today)?;
+        host.install(Version::Released, Version::Today)?;
         host.launch(&agents.options(0)?.range("10.48.0.0/12"))?;
         wait_for_pod_cidr(host, "10.48.0.0/12")?;
         let pod = host.pod("web")?;

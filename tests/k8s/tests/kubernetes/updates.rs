@@ -22,8 +22,8 @@ const VALUES: &str = "encryption.enabled=true,image.pullPolicy=Never,env.WEAVE_M
 const PING_INTERVAL: Duration = Duration::from_millis(10);
 /// The longest pause of packets while one agent hands over to the next.
 const MAX_HANDOVER_GAP: Duration = Duration::from_millis(500);
-/// The longest pause without a handover: the chart of 0.3.0 stops an agent before it starts the next.
-const MAX_RESTART_GAP: Duration = Duration::from_secs(15);
+/// The longest pause while the release takes over, whose development build starts slowly.
+const MAX_ROLLBACK_GAP: Duration = Duration::from_secs(15);
 /// Replaces the delays of all alerts, which are minutes.
 const ALERT_DELAY: Duration = Duration::from_secs(20);
 
@@ -81,19 +81,15 @@ impl Observer<'_> {
 #[test]
 #[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
 fn long_timed_encrypted_stream_outlasts_good_and_bad_updates() {
-    check_updates_from(Version::Released);
-}
-
-#[test]
-#[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
-fn long_timed_encrypted_stream_outlasts_update_from_0_4() {
-    check_updates_from(Version::V0_4);
-}
-
-#[test]
-#[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
-fn long_timed_encrypted_stream_outlasts_update_from_0_3() {
-    check_updates_from(Version::V0_3);
+    run_in_lab(|lab| {
+        let mut cluster = KubeadmCluster::start(
+            lab,
+            &["node1", "node2", "node3"],
+            Version::Released.number(),
+            "{podSubnet: 10.32.0.0/12}",
+        )?;
+        run_steps(lab, &mut cluster).with_context(|| cluster.diagnosis())
+    });
 }
 
 #[test]
@@ -134,19 +130,7 @@ fn check_late_failure(cluster: &KubeadmCluster) -> Result<()> {
     })
 }
 
-fn check_updates_from(release: Version) {
-    run_in_lab(|lab| {
-        let mut cluster = KubeadmCluster::start(
-            lab,
-            &["node1", "node2", "node3"],
-            release.number(),
-            "{podSubnet: 10.32.0.0/12}",
-        )?;
-        run_steps(lab, &mut cluster, release).with_context(|| cluster.diagnosis())
-    });
-}
-
-fn run_steps(lab: &Lab, cluster: &mut KubeadmCluster, release: Version) -> Result<()> {
+fn run_steps(lab: &Lab, cluster: &mut KubeadmCluster) -> Result<()> {
     let chart = cluster.release_chart.display().to_string();
     helm(cluster, &["install", "weave-net", &chart, "--set", VALUES])?;
     wait_for_rollout(cluster)?;
@@ -165,10 +149,7 @@ fn run_steps(lab: &Lab, cluster: &mut KubeadmCluster, release: Version) -> Resul
             wait_for_rollout(cluster)
         })?;
     }
-    // These steps involve only today's agents, so one run is enough.
-    if release == Version::Released {
-        run_bad_updates(cluster, &observer)?;
-    }
+    run_bad_updates(cluster, &observer)?;
     observer.step("a scale-down", Expected::Nothing, || {
         kubectl(cluster, "drain node3 --ignore-daemonsets")?;
         let machine = cluster.machines.pop();
@@ -180,9 +161,7 @@ fn run_steps(lab: &Lab, cluster: &mut KubeadmCluster, release: Version) -> Resul
         pause(ALERT_DELAY * 3);
         cluster.kubectl.run(&["weave", "check"]).map(drop)
     })?;
-    // An agent of 0.3.0 reports a deleted Node until its peer is removed.
-    cluster.kubectl.run(&["weave", "rmpeer", "node3"])?;
-    observer.step("the rollback to the release", Expected::Pause(MAX_RESTART_GAP), || {
+    observer.step("the rollback to the release", Expected::Pause(MAX_ROLLBACK_GAP), || {
         helm(cluster, &["rollback", "weave-net", "1"])?;
         wait_for_rollout(cluster)
     })?;

@@ -15,7 +15,7 @@ fn long_timed_cluster_recovers_from_every_kind_of_fault() {
 }
 
 #[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
+#[ignore = "needs the last release: make test-system STAGE=long"]
 fn long_commands_tell_the_truth_on_the_bad_days_of_a_hub() {
     run_in_lab(|lab| chaos::operator::run(lab, OPERATOR_SEED, 3));
 }

@@ -5,18 +5,21 @@
 
 use std::collections::BTreeSet;
 use std::os::unix::fs::FileExt as _;
+use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use aws_lc_rs::cipher::{AES_128, DecryptingKey, DecryptionContext, UnboundCipherKey};
 use aws_lc_rs::{digest, hmac};
+use rustls::pki_types::PrivateKeyDer;
+use rustls::{ClientConfig, ClientConnection, Connection, RootCertStore, ServerConfig, ServerConnection};
 use weave_netns::capture::Capture;
 use weave_netns::host::UPLINK;
 use weave_netns::pair::{BLOCK_TUNNEL_PORTS, PASSWORD, PathKind};
 use weave_netns::probe::{self, Flow};
-use weave_netns::program::Version::Released;
 use weave_netns::wait::{pause, until};
-use weave_netns::{AgentOptions, Host, Pair, eventually, run_in_lab};
+use weave_netns::{Pair, eventually, run_in_lab};
+use weave_sleeve::keys::{ChainKey, Role, Suite};
 
 const EPOCH: Duration = Duration::from_secs(120);
 /// For how long replaced keys still decrypt late packets, and two ticks of the agent.
@@ -52,10 +55,10 @@ impl Recording {
         })
     }
 
-    /// Returns what an agent's memory has that decrypts the recording.
-    fn secrets_in(&self, host: &Host) -> Result<BTreeSet<&'static str>> {
+    /// Returns what the memory of a process has that decrypts the recording.
+    fn secrets_in(&self, pid: u32) -> Result<BTreeSet<&'static str>> {
         let mut found = BTreeSet::new();
-        for region in writable_memory(host.pid()?)? {
+        for region in writable_memory(pid)? {
             for candidate in region.windows(48).filter(|window| looks_random(&window[..32])) {
                 found.extend(self.kind_of_secret(candidate));
             }
@@ -154,12 +157,12 @@ fn ensure_only_new_packets_are_revealed(pair: &Pair, old: &Recording) -> Result<
     for host in &pair.hosts {
         // A busy agent may erase its keys a little later.
         eventually("the old keys are erased", || {
-            let secrets = old.secrets_in(host)?;
+            let secrets = old.secrets_in(host.pid()?)?;
             ensure!(secrets.is_empty(), "the memory of {} has {secrets:?}", host.name());
             Ok(())
         })?;
     }
-    let present = Recording::take(pair)?.secrets_in(&pair.hosts[0])?;
+    let present = Recording::take(pair)?.secrets_in(pair.hosts[0].pid()?)?;
     ensure!(
         present.contains("a key") && present.contains("a chain key"),
         "the search finds only {present:?}"
@@ -185,26 +188,64 @@ fn long_memory_does_not_decrypt_an_earlier_session() {
     });
 }
 
-/// The control of the test above: 0.5.0 exports all keys from its control connection, and the search finds that secret.
+/// The control of the test above: this process does what an agent must not, and keeps the TLS connection of a session.
 #[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_memory_of_0_5_decrypts_an_earlier_session() {
-    run_in_lab(|lab| {
-        let hosts = vec![lab.host("a")?, lab.host("b")?];
-        for (host, peer) in [(&hosts[0], &hosts[1]), (&hosts[1], &hosts[0])] {
-            host.install(Released, Released)?;
-            host.launch(&AgentOptions::founder(2, &[peer]).flags(&[PASSWORD]))?;
-        }
-        let pair = Pair::from_hosts(hosts)?;
-        // By then, a duplicate link has closed.
-        pause(LATE_PACKETS);
-        pair.wait_path_alive(PathKind::Sleeve)?;
-        let old = record_and_end_session(&pair)?;
-        pause(LATE_PACKETS);
-        let secrets = old.secrets_in(&pair.hosts[0])?;
-        ensure!(secrets.contains("the exporter secret of TLS"), "the search finds only {secrets:?}");
-        Ok(())
+fn search_finds_the_secrets_of_a_tls_connection_that_is_kept() -> Result<()> {
+    let connection = tls_connection()?;
+    let indices = [[0, 0, 0, 1], [0, 0, 0, 2]];
+    let exported =
+        connection.export_keying_material(vec![0; 32], b"EXPORTER-weave-sleeve", Some(&indices.concat()))?;
+    let keystream = [Role::Initiator, Role::Responder].map(|sender| {
+        let (zeros, mut sealed) = ([0; 256], [0; 256 + 16]);
+        let key = ChainKey::first(&exported, sender, Suite::Aes128Gcm).queue_key(0);
+        key.seal(1, &[0; 16], &zeros, &mut sealed);
+        std::array::from_fn(|at| sealed[16 * ZERO_BLOCK + at])
     });
+
+    let secrets = Recording { indices, keystream }.secrets_in(std::process::id())?;
+
+    for kind in ["the exported secret", "the exporter secret of TLS"] {
+        ensure!(secrets.contains(kind), "the search finds only {secrets:?}");
+    }
+    Ok(())
+}
+
+/// Completes a TLS handshake in memory, and returns the client's end.
+fn tls_connection() -> Result<Connection> {
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
+    let identity = rcgen::generate_simple_self_signed(["server".to_owned()])?;
+    let mut roots = RootCertStore::empty();
+    roots.add(identity.cert.der().clone())?;
+    let client = ClientConfig::builder_with_provider(Arc::clone(&provider))
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots)
+        .with_no_client_auth();
+    let key = PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
+    let server = ServerConfig::builder_with_provider(provider)
+        .with_safe_default_protocol_versions()?
+        .with_no_client_auth()
+        .with_single_cert(vec![identity.cert.der().clone()], key)?;
+
+    let mut client = Connection::from(ClientConnection::new(Arc::new(client), "server".try_into()?)?);
+    let mut server = Connection::from(ServerConnection::new(Arc::new(server))?);
+    while client.is_handshaking() {
+        pass_messages(&mut client, &mut server)?;
+        pass_messages(&mut server, &mut client)?;
+    }
+    Ok(client)
+}
+
+fn pass_messages(from: &mut Connection, to: &mut Connection) -> Result<()> {
+    let mut bytes = Vec::new();
+    while from.wants_write() {
+        from.write_tls(&mut bytes)?;
+    }
+    let mut unread = &bytes[..];
+    while !unread.is_empty() {
+        to.read_tls(&mut unread)?;
+        to.process_new_packets()?;
+    }
+    Ok(())
 }
 
 #[test]

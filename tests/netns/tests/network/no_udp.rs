@@ -20,7 +20,7 @@ fn connection<'a>(from: &'a Netns, to: &Host) -> Probe<'a> {
 }
 
 #[test]
-#[ignore = "needs an older release: make test-system"]
+#[ignore = "needs the last release: make test-system"]
 fn node_behind_a_proxy_reaches_all_nodes_and_returns_to_udp() {
     run_in_lab(|lab| {
         let proxy = Proxy::start(lab)?;

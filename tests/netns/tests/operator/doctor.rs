@@ -12,7 +12,6 @@ use weave_netns::faulty_card::{FaultyCard, WrongChecksums};
 use weave_netns::host::UPLINK;
 use weave_netns::lab::OUTSIDE;
 use weave_netns::probe::{self, Probe};
-use weave_netns::program::Version;
 use weave_netns::system::System;
 use weave_netns::wait::{deadline, until};
 use weave_netns::{AgentOptions, Host, Lab, Pair, PathKind, eventually, run_in_lab};
@@ -298,16 +297,13 @@ fn doctor_advises_no_restart_on_a_path_that_is_too_small_for_quic() {
 }
 
 #[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_doctor_finds_wrong_checksums_of_an_older_agents_nic() {
+#[ignore = "needs root: make test STAGE=long"]
+fn long_doctor_finds_wrong_checksums_of_a_node_without_an_agent() {
     run_in_lab(|lab| {
         let pair = Pair::new(lab, PathKind::Fastdp)?;
         let [host, peer] = [&pair.hosts[0], &pair.hosts[1]];
+        // A running agent would work around its card.
         host.stop_agent()?;
-        host.install(Version::V0_4, Version::Today)?;
-        host.relaunch()?;
-        host.wait_ready()?;
-        pair.wait_path_alive(PathKind::Fastdp)?;
         // The card completes only checksums of the node.
         peer.ns()?.run(&format!("ethtool -K {UPLINK} tx off tso off gso off tx-udp-segmentation off"))?;
         let _card = FaultyCard::insert(lab, host, WrongChecksums::InnerAndOuter)?;
@@ -322,7 +318,6 @@ fn long_doctor_finds_wrong_checksums_of_an_older_agents_nic() {
         for command in commands {
             host.ns()?.run(&command.replace("DEVICE", UPLINK))?;
         }
-        pair.ensure_methods(["fastdp"; 2])?;
         connection.reply().map(drop)
     });
 }

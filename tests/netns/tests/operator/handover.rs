@@ -79,29 +79,13 @@ fn connection_outlasts_handovers_and_a_killed_successor() {
 }
 
 #[test]
-#[ignore = "needs an older release: make test-system"]
+#[ignore = "needs the last release: make test-system"]
 fn successor_replaces_the_last_release() {
-    check_successor_of(Version::Released);
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_successor_replaces_an_agent_of_0_4() {
-    check_successor_of(Version::V0_4);
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_successor_replaces_an_agent_that_cannot_stand_by() {
-    check_successor_of(Version::V0_3);
-}
-
-fn check_successor_of(release: Version) {
     run_in_lab(|lab| {
         let pair = Pair::new(lab, PathKind::Sleeve)?;
         let host = &pair.hosts[0];
         host.stop_agent()?;
-        host.install(release, Version::Today)?;
+        host.install(Version::Released, Version::Today)?;
         host.relaunch()?;
         host.wait_ready()?;
         let _pod = host.pod("new").context("the new plugin with the old agent")?;

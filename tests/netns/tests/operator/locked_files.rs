@@ -3,7 +3,6 @@
 use std::fs;
 
 use anyhow::{Context as _, Result, ensure};
-use weave_netns::program::Version::{Oldest, Today};
 use weave_netns::{AgentOptions, Host, eventually, run_in_lab};
 
 fn wait_status(host: &Host, text: &str) -> Result<()> {
@@ -89,22 +88,5 @@ fn member_never_starts_without_its_list() {
         fs::remove_file(member.data_dir().join("weave.redb"))?;
         ensure_start_fails(&member, &options, "has no member list")?;
         member.join(&admin.invite(&[])?, &[])
-    });
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_agent_without_member_lists_refuses_a_members_store() {
-    run_in_lab(|lab| {
-        let [admin, member] = lab.locked_mesh(["admin", "member"], &[])?;
-        admin.weave(&["revoke", "--yes", "--no-wait", "member"])?;
-        wait_status(&member, "this node was revoked")?;
-        member.stop_agent()?;
-        let options = AgentOptions { peers: vec![admin.address().to_string()], ..AgentOptions::secured() };
-        member.install(Oldest, Oldest)?;
-        ensure_start_fails(&member, &options, "a later version")?;
-        member.install(Today, Today)?;
-        fs::remove_file(member.data_dir().join("weave.redb"))?;
-        ensure_start_fails(&member, &options, "has no member list")
     });
 }

@@ -52,18 +52,8 @@ fn wait_settings(host: &Host, expected: &str) -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs an older release: make test-system"]
+#[ignore = "needs the last release: make test-system"]
 fn each_way_to_join_inherits_all_settings() {
-    check_each_way_to_join(Version::Released);
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_oldest_release_inherits_all_settings_from_the_printed_command() {
-    check_each_way_to_join(Version::Oldest);
-}
-
-fn check_each_way_to_join(release: Version) {
     const OPTIONS: &str = "--encrypt --multicast --second-names --ipalloc-range=10.90.0.0/16 --ipv6-prefix=fd00:6::/64 \
                            --dns-domain=shop.internal";
     const INHERITED: &str = r#""enabled" "weave2" "fd00:6::a5a:0/112" true true"#;
@@ -75,7 +65,7 @@ fn check_each_way_to_join(release: Version) {
         ensure!(printed.last() == Some(&token.as_str()), "{command}");
 
         let (pasted, released) = (lab.host("pasted")?, lab.host("released")?);
-        released.install(release, release)?;
+        released.install(Version::Released, Version::Released)?;
         start(&pasted, &printed)?;
         start(&released, &printed)?;
         let (by_variable, by_file) = (lab.host("variable")?, lab.host("file")?);
@@ -144,25 +134,6 @@ fn forgotten_options_are_named_until_restored_or_switched_off() {
         }
         start(&host, &[])?;
         wait_no_warning(&host)
-    });
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_encryption_that_an_update_forgets_is_named() {
-    run_in_lab(|lab| {
-        let (a, b) = (lab.host("a")?, lab.host("b")?);
-        lab.hosts().iter().try_for_each(|host| host.install(Version::Oldest, Version::Oldest))?;
-        start(&a, &["--encrypt"])?;
-        start(&b, &["--token", &a.token()?])?;
-        a.wait_connected(&[&b])?;
-        // The agent saves its paths at the latest together with a pod.
-        let _pod = a.pod("pod")?;
-        a.install(Version::Today, Version::Today)?;
-        start(&a, &[])?;
-        start(&a, &[&wait_advice(&a, "encrypted before the update")?[0]])?;
-        ensure!(a.weave(&["status"])?.contains("Encryption: enabled"));
-        wait_no_warning(&a)
     });
 }
 

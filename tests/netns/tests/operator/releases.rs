@@ -1,4 +1,4 @@
-//! Today's programs work next to those of a release, replace them, and can be replaced by them again.
+//! Today's programs work next to those of the last release, replace them, and can be replaced by them again.
 
 use std::process::Command;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use weave_netns::cni::{self, Call};
 use weave_netns::lab::others;
 use weave_netns::pair::PASSWORD;
 use weave_netns::probe::{self, Flow, Server};
-use weave_netns::program::Version::{self, Oldest, Released, Today, V0_3, V0_4};
+use weave_netns::program::Version::{self, Released, Today};
 use weave_netns::wait::{pause, until};
 use weave_netns::{AgentOptions, Host, HostOptions, Lab, Pod, eventually, run_in_lab};
 
@@ -118,33 +118,11 @@ fn stored_state(host: &Host) -> Result<Value> {
 }
 
 #[test]
-#[ignore = "needs an older release: make test-system"]
+#[ignore = "needs the last release: make test-system"]
 fn mixed_mesh_splits_donates_checks_and_removes() {
-    check_mixed_mesh(Released);
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_mesh_with_0_4_splits_donates_checks_and_removes() {
-    check_mixed_mesh(V0_4);
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_mesh_with_0_3_splits_donates_checks_and_removes() {
-    check_mixed_mesh(V0_3);
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_mesh_with_oldest_release_splits_donates_checks_and_removes() {
-    check_mixed_mesh(Oldest);
-}
-
-fn check_mixed_mesh(release: Version) {
     run_in_lab(|lab| {
-        let mut mesh = Mesh::found(lab, &[release, Today], &[])?;
-        mesh.join(lab, release, 1)?;
+        let mut mesh = Mesh::found(lab, &[Released, Today], &[])?;
+        mesh.join(lab, Released, 1)?;
         mesh.join(lab, Today, 0)?;
         mesh.wait_working("fastdp")?;
         // Each version sends its queries to the other.
@@ -153,13 +131,7 @@ fn check_mixed_mesh(release: Version) {
             eventually("all nodes send their flow logs", || {
                 let flows = host.try_weave(&["flows"])?;
                 let has_all = mesh.pods.iter().all(|(pod, _)| flows.stdout.contains(pod.name()));
-                // Only today's version warns, and only about 0.2.0.
-                let expected = usize::from(release == Oldest && host.name() == mesh.hosts[1].name());
-                let about_version = flows.stderr.matches("0.2.0 does not note what it misses").count();
-                ensure!(
-                    has_all && [flows.stderr.lines().count(), about_version] == [expected; 2],
-                    "{flows:?}"
-                );
+                ensure!(has_all && flows.stderr.is_empty(), "{flows:?}");
                 Ok(())
             })?;
         }
@@ -189,37 +161,15 @@ fn check_mixed_mesh(release: Version) {
         })?;
         // The release must also read a store with a checkpoint that today's agent has written.
         ensure!(mesh.hosts[1].status(&["ipam"])?["epoch"] == 2, "each removal makes a checkpoint");
-        mesh.replace(release, "fastdp")
+        mesh.replace(Released, "fastdp")
     });
 }
 
 #[test]
-#[ignore = "needs an older release: make test-system"]
+#[ignore = "needs the last release: make test-system"]
 fn update_and_going_back_lose_no_packet() {
-    check_update_and_going_back(Released);
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_update_and_return_to_0_4_lose_no_packet() {
-    check_update_and_going_back(V0_4);
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_update_and_return_to_0_3_lose_no_packet() {
-    check_update_and_going_back(V0_3);
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_update_and_return_to_oldest_release_lose_no_packet() {
-    check_update_and_going_back(Oldest);
-}
-
-fn check_update_and_going_back(release: Version) {
     run_in_lab(|lab| {
-        let mut mesh = Mesh::found(lab, &[release, release], &[])?;
+        let mut mesh = Mesh::found(lab, &[Released, Released], &[])?;
         mesh.wait_working("fastdp")?;
         let (one, other) = (&mesh.pods[0].0, &mesh.pods[1].0);
         let flows = [
@@ -232,31 +182,21 @@ fn check_update_and_going_back(release: Version) {
         mesh.join(lab, Today, 0)?;
         wait_balanced(&mesh.hosts[2])?;
         mesh.wait_working("fastdp")?;
-        mesh.replace(release, "fastdp")?;
+        mesh.replace(Released, "fastdp")?;
         flows.into_iter().try_for_each(finish_resumed)
     });
 }
 
 #[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
+#[ignore = "needs the last release: make test-system STAGE=long"]
 fn long_timed_large_mesh_updates_its_last_nodes_and_replaces_its_secret() {
-    check_large_mesh(Released);
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_timed_large_mesh_updates_its_nodes_of_the_oldest_release() {
-    check_large_mesh(Oldest);
-}
-
-fn check_large_mesh(release: Version) {
     const NODES: usize = 35;
     const SECRETS: [&str; 2] = ["Zk8vQw3nRb6yTc1xLm5pHd9sJf2gVa7e", "Hq5wTz2vNc8xKe1rBy7pMd4sGf9jLa3o"];
     run_in_lab(|lab| {
         let hosts: Vec<_> =
             (0..NODES).map(|number| lab.host(&format!("n{number}"))).collect::<Result<_>>()?;
         for (number, host) in hosts.iter().enumerate() {
-            let version = if number < 2 { release } else { Today };
+            let version = if number < 2 { Released } else { Today };
             host.install(version, version)?;
             let options = match number {
                 0 => AgentOptions::founder(1, &[]),
@@ -301,65 +241,27 @@ fn check_large_mesh(release: Version) {
 }
 
 #[test]
-#[ignore = "needs an older release: make test-system"]
+#[ignore = "needs the last release: make test-system"]
 fn encrypted_connection_survives_update_and_going_back() {
-    check_encrypted_connection(Released);
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_encrypted_connection_survives_update_and_return_to_0_4() {
-    check_encrypted_connection(V0_4);
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_encrypted_connection_survives_update_and_return_to_0_3() {
-    check_encrypted_connection(V0_3);
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_encrypted_connection_survives_update_and_return_to_oldest_release() {
-    check_encrypted_connection(Oldest);
-}
-
-fn check_encrypted_connection(release: Version) {
     run_in_lab(|lab| {
-        let mesh = Mesh::found(lab, &[release, release], &[PASSWORD])?;
+        let mesh = Mesh::found(lab, &[Released, Released], &[PASSWORD])?;
         mesh.wait_working("sleeve")?;
         let flow = Flow::tcp(mesh.pods[0].0.ns(), mesh.pods[1].0.service(), INTERVAL)?;
         // The mesh is mixed after the first node of each round.
         mesh.replace(Today, "sleeve")?;
-        mesh.replace(release, "sleeve")?;
+        mesh.replace(Released, "sleeve")?;
         finish_resumed(flow)
     });
 }
 
 #[test]
-#[ignore = "needs an older release: make test-system"]
+#[ignore = "needs the last release: make test-system"]
 fn plugin_and_agent_of_different_versions_attach_pods() {
-    check_plugin_and_agent(Released);
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_plugin_or_agent_of_0_4_attaches_pods() {
-    check_plugin_and_agent(V0_4);
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_plugin_or_agent_of_the_oldest_release_attaches_pods() {
-    check_plugin_and_agent(Oldest);
-}
-
-fn check_plugin_and_agent(release: Version) {
     run_in_lab(|lab| {
-        let mesh = Mesh::found(lab, &[release], &[])?;
+        let mesh = Mesh::found(lab, &[Released], &[])?;
         let (host, first) = (&mesh.hosts[0], &mesh.pods[0].0);
         let before = host.allocations()?;
-        for (agent, plugin) in [(Today, release), (release, Today)] {
+        for (agent, plugin) in [(Today, Released), (Released, Today)] {
             let earlier = host.pod("earlier")?;
             host.stop_agent()?;
             host.install(agent, plugin)?;

@@ -9,7 +9,6 @@ use weave_netns::api_server::ApiServer;
 use weave_netns::lab::OUTSIDE;
 use weave_netns::ns::Netns;
 use weave_netns::probe::{self, Probe, Server};
-use weave_netns::program::Version::{Released, Today};
 use weave_netns::site::{Nat, Site};
 use weave_netns::tutorial::is_same_output;
 use weave_netns::{AgentOptions, Host, Lab, Pod, eventually, run_in_lab};
@@ -444,56 +443,4 @@ fn starting_agent_of_a_cluster_refuses_a_route_into_the_ipv6_pod_cidr() {
             node.wait_not_ready("overlaps")
         });
     }
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system"]
-fn agent_of_the_last_release_blocks_the_first_route_and_reads_later_ones() {
-    run_in_lab(|lab| {
-        let [admin, hub] = lab.locked_mesh(["admin", "hub"], &[])?;
-        let partner = Partner::start(lab)?;
-        let old = lab.host("old")?;
-        let replace = |version| {
-            old.stop_agent()?;
-            old.install(version, version)?;
-            old.resume()?;
-            admin.wait_connected(&[&old])
-        };
-        old.install(Released, Released)?;
-        old.join(&admin.invite(&[])?, &[])?;
-        admin.wait_connected(&[&old])?;
-        let add = words("route add default --via hub");
-        admin.ensure_fails(&add, "the agents of old do not support routes")?;
-        ensure!(admin.status(&[])?["membership"]["settings"]["routes"].is_null());
-
-        replace(Today)?;
-        eventually("the route is accepted", || admin.weave(&add))?;
-        partner.ensure_sees(old.pod("routed")?.ns(), &hub)?;
-
-        // The release opens a store with routes, keeps its pods connected, and follows later settings.
-        replace(Released)?;
-        wait_output(&admin, "status", "the agents of old do not support routes")?;
-        let near = admin.pod("near")?;
-        let far = old.pod("far")?;
-        eventually("the pods connect", || probe::ping(far.ns(), near.address()))?;
-        partner.ensure_sees(near.ns(), &hub)?;
-        let second = admin.try_weave(&words("route add 192.168.7.0/24 --via hub"))?;
-        ensure!(second.code == Some(1) && second.stdout.contains("old: failed"), "{second:?}");
-        ensure!(old.status(&[])?["membership"]["settings"] == admin.status(&[])?["membership"]["settings"]);
-
-        replace(Today)?;
-        partner.ensure_sees(far.ns(), &hub)?;
-        eventually("the warning ends", || {
-            let status = admin.weave(&["status"])?;
-            ensure!(!status.contains("do not support routes"), "{status}");
-            Ok(())
-        })?;
-
-        // The rollback of the manual.
-        for destination in ["default", "192.168.7.0/24"] {
-            admin.weave(&["route", "remove", destination])?;
-        }
-        replace(Released)?;
-        partner.ensure_sees(far.ns(), &old)
-    });
 }

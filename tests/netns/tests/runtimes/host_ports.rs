@@ -38,9 +38,9 @@ struct Sandbox {
 
 impl Node {
     /// Installs weave's files, and none of the standard plugins.
-    fn set_up_cni(&self, options: &[&str]) -> Result<String> {
+    fn set_up_cni(&self) -> Result<String> {
         let [data, bin, conf] = self.0.folder_flags();
-        self.0.weave(&[&["setup-cni", &data, &bin, &conf, &self.0.netavark_flag()], options].concat())
+        self.0.weave(&["setup-cni", &data, &bin, &conf, &self.0.netavark_flag()])
     }
 
     /// Calls the plugins as containerd does: by today's configuration, and backwards for DEL.
@@ -271,7 +271,7 @@ impl Scene {
 fn agent_maps_host_ports_on_a_node_without_portmap() {
     Family::Ipv6.run_in_lab(|lab| {
         let scene = Scene::new(lab)?;
-        scene.node.set_up_cni(&[])?;
+        scene.node.set_up_cni()?;
         scene.check_all_cases()
     });
 }
@@ -298,7 +298,7 @@ fn rules_that_a_removed_portmap_has_left_do_not_block_the_port() {
         node.0.setup_cni()?;
         let old = node.start("old", "", HOST_PORT)?;
         std::fs::remove_file(node.0.cni_bin_dir().join("portmap"))?;
-        node.set_up_cni(&[])?;
+        node.set_up_cni()?;
         let new = node.start("new", "", HOST_PORT)?;
         node.delete(old)?;
         ensure!(node.rules()?.contains("CNI-DN-"), "portmap has left no rule");
@@ -313,7 +313,7 @@ fn table_of_host_ports_is_repaired_and_ends_with_its_pods() {
     Family::Ipv6.run_in_lab(|lab| {
         let Scene { node, client, node_addresses, .. } = Scene::new(lab)?;
         let (own, port) = (node.0.ns()?, node.at(HOST_PORT));
-        node.set_up_cni(&[])?;
+        node.set_up_cni()?;
         let old = node.start("old", "", HOST_PORT)?;
         let fixed = node.start("fixed", &node_addresses[1].to_string(), HOST_PORT)?;
         Probe::tcp(&own, (Ipv6Addr::LOCALHOST, HOST_PORT).into())
@@ -354,7 +354,7 @@ fn host_port_leaves_the_addresses_of_services_to_ipvs() {
         own.ip("link add kube-ipvs0 type bridge")?;
         own.ip(&format!("address add {}/32 dev kube-ipvs0", service.ip()))?;
         let _server = Server::start_at(&own, "service", service)?;
-        node.set_up_cni(&[])?;
+        node.set_up_cni()?;
         let web = node.start("web", "", HOST_PORT)?;
         ask(&client, node.at(HOST_PORT), &web)?;
         ask(&own, (Ipv4Addr::LOCALHOST, HOST_PORT), &web)?;
@@ -367,7 +367,7 @@ fn host_port_leaves_the_addresses_of_services_to_ipvs() {
 fn host_port_that_cannot_be_mapped_leaves_nothing_and_is_reported() {
     run_in_lab(|lab| {
         let node = Node(lab.single_node()?);
-        node.set_up_cni(&[])?;
+        node.set_up_cni()?;
         let ensure_refused = |name: &str, host_address: &str, port: u16, reason: &str| {
             let error = node.start(name, host_address, port).err().context("the pod has started")?;
             ensure!(format!("{error:#}").contains(reason), "{error:#}");
@@ -396,50 +396,34 @@ fn host_port_that_cannot_be_mapped_leaves_nothing_and_is_reported() {
 
 #[test]
 #[ignore = "needs the last release: make test-system"]
-fn upgrade_keeps_the_host_ports_of_the_bundled_portmap_and_removes_them_with_their_pods() {
+fn host_ports_outlast_upgrade_and_rollback_and_end_with_their_pods() {
     run_in_lab(|lab| {
         let (node, client) = (Node(lab.host("node")?), lab.underlay());
+        let replace = |version| {
+            node.0.stop_agent()?;
+            node.0.install(version, version)?;
+            node.set_up_cni()?;
+            node.0.relaunch()?;
+            node.0.wait_ready()
+        };
         node.0.install(Version::Released, Version::Released)?;
         node.0.launch(&AgentOptions::default())?;
         node.0.wait_ready()?;
-        // These are the files of that release's image.
-        let (shim, bundle) = (lab.scratch().join("bin/weave-net"), lab.scratch().join("lib/weave-portmap"));
-        std::fs::create_dir_all(lab.scratch().join("bin"))?;
-        std::fs::create_dir_all(&bundle)?;
-        std::fs::copy(node.0.shim_program(), &shim)?;
-        std::fs::copy(lab.settings().plugins.join("portmap"), bundle.join("portmap"))?;
-        node.set_up_cni(&[&format!("--plugin={}", shim.display())])?;
+        node.set_up_cni()?;
         let old = node.start("old", "", HOST_PORT)?;
-        ensure!(node.rules()?.contains("CNI-DN-"), "the release has not used its portmap");
+        ensure!(node.rules()?.contains(TABLE), "the agent has not mapped the port");
         let open = Flow::udp(client, node.at(HOST_PORT), INTERVAL)?;
 
-        node.0.install(Version::Today, Version::Today)?;
-        node.set_up_cni(&[])?;
-        let error =
-            node.start("early", "", HOST_PORT + 1).err().context("the old agent has mapped a port")?;
-        ensure!(format!("{error:#}").contains("the running agent cannot map host ports"), "{error:#}");
-        ensure!(node.0.allocations()?.len() == 1, "the refused pod has kept its address");
-        node.0.stop_agent()?;
-        node.0.relaunch()?;
-        node.0.wait_ready()?;
+        replace(Version::Today)?;
         let new = node.start("new", "", HOST_PORT + 1)?;
         ask(client, node.at(HOST_PORT), &old)?;
         ask(client, node.at(HOST_PORT + 1), &new)?;
         open.finish_without_loss(10)?;
-
-        // CRI-O calls the plugins with which a pod has started, so the plugin stays until no pod is left.
-        let launcher = node.0.cni_bin_dir().join("portmap");
-        node.set_up_cni(&[])?;
-        ensure!(launcher.exists(), "the plugin is gone before its pod");
         node.delete(old)?;
-        let rules = node.rules()?;
-        ensure!(!rules.contains("CNI-DN-") && rules.contains(TABLE), "{rules}");
+
+        replace(Version::Released)?;
+        ask(client, node.at(HOST_PORT + 1), &new)?;
         node.delete(new)?;
-        node.set_up_cni(&[])?;
-        ensure!(
-            !launcher.exists() && !launcher.with_file_name("weave-portmap").exists(),
-            "the plugin is left"
-        );
         node.wait_no_mappings()
     });
 }
@@ -449,7 +433,7 @@ fn upgrade_keeps_the_host_ports_of_the_bundled_portmap_and_removes_them_with_the
 fn podman_publishes_ports_without_the_standard_plugins() {
     run_in_lab(|lab| {
         let (node, image) = (Node(lab.single_node()?), image(lab)?);
-        node.set_up_cni(&[])?;
+        node.set_up_cni()?;
         let podman = Podman::with_netavark(&node.0, &image)?;
         podman.hide_standard_plugins()?;
         let run_dir = format!("--opt=runDir={}", node.0.run_dir().display());

@@ -319,22 +319,12 @@ fn check_missing_labels(a: &Host, b: &Host, server: SocketAddr) -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs an older release: make test-system"]
+#[ignore = "needs the last release: make test-system"]
 fn folder_applies_when_it_changes_and_its_errors_change_nothing() {
-    check_changes_of_folder(Version::Released);
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_folder_applies_next_to_an_agent_without_labels() {
-    check_changes_of_folder(Version::Oldest);
-}
-
-fn check_changes_of_folder(release: Version) {
     run_in_lab(|lab| {
         let [a, b] = two_nodes(lab, &[("servers.yaml", SERVERS)])?;
         let old = lab.host("old")?;
-        old.install(release, release)?;
+        old.install(Version::Released, Version::Released)?;
         old.launch(&AgentOptions::with_peers(&[&a]).flag("--docker-api="))?;
         let server =
             Pod::attach_with(&a, a.bare_pod("server")?, "server", ";WEAVE_LABELS=role=server,app=db")?;
@@ -346,11 +336,6 @@ fn check_changes_of_folder(release: Version) {
         wait_allowed(&client, server.service())?;
         wait_warning(&a, ", old has none;", true)?;
         old.wait_connected(&[&a, &b])?;
-        if release == Version::Oldest {
-            // Without --policy-dir, that agent sends no labels.
-            old.setup_cni()?;
-            wait_allowed(old.pod("unlisted")?.ns(), server.service())?;
-        }
         check_missing_labels(&a, &b, server.service())?;
 
         write_policy(&a, "servers.yaml", &SERVERS.replace("role: client", "role: admin"))?;

@@ -42,7 +42,7 @@ fn container_with_a_vpn_resolves_and_reaches_others() {
         pair.ensure_reachable()?;
         Client::new(pair.one.ns(), host)?.wait("other.weave.local", &[pair.other.address()])?;
 
-        // A container that 0.5.0 has attached lacks this route.
+        // CHECK demands only the routes that the result of ADD lists.
         pair.one.ns().ip("route del 169.254.67.83")?;
         pair.one.call(host, "CHECK").map(drop)
     });
@@ -72,7 +72,7 @@ fn check_accepts_a_pod_without_the_pod_cidr_route(family: Family) {
     family.run_in_lab(|lab| {
         let host = lab.single_node()?;
         let pod = host.pod("old")?;
-        // Up to 0.5.0, neither the pod nor the result of ADD had this route.
+        // CHECK demands only the routes that the result of ADD lists.
         pod.ns().ip(&format!("route del {}", pod_cidr(&pod)))?;
         let mut conf = cni::weave_conf("1.0.0", &host);
         conf["prevResult"] = pod.result().clone();

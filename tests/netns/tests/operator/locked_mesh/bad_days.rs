@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Result, ensure};
 use serde_json::{Value, json};
 use weave_netns::disk::Disk;
-use weave_netns::program::Version::{Released, V0_3};
+use weave_netns::program::Version::Released;
 use weave_netns::proxy::{Proxy, TCP_PORT};
 use weave_netns::site::{Nat, Site};
 use weave_netns::{AgentOptions, Host, eventually, run_in_lab};
@@ -209,7 +209,7 @@ fn restored_node_changes_only_what_the_operator_names() {
 }
 
 #[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
+#[ignore = "needs the last release: make test-system STAGE=long"]
 fn long_first_backup_brings_back_the_hub_and_its_sites() {
     run_in_lab(|lab| {
         let hub = lab.host("hub")?;
@@ -218,7 +218,6 @@ fn long_first_backup_brings_back_the_hub_and_its_sites() {
         let proxy = Proxy::start(lab)?;
         Proxy::confine(lab, &plant)?;
         let shop = Site::new(lab, "shop", Nat::Dropping)?;
-        shop.node.install(V0_3, V0_3)?;
         plant.install(Released, Released)?;
         let tcp_port = format!("--tcp-port={TCP_PORT}");
         hub.found_locked(&[&tcp_port, "--ipalloc-range=10.40.0.0/16"])?;
@@ -286,21 +285,6 @@ fn long_containers_start_although_the_new_policies_never_arrive() {
         admin.resume()?;
         wait_output(&member, &["policy", "show"], "shop")?;
         wait_no_problems(&member)
-    });
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_member_of_0_3_fails_a_change_only_as_a_gateway() {
-    run_in_lab(|lab| {
-        let [admin] = lab.locked_mesh(["admin"], &[])?;
-        let old = lab.host("old")?;
-        old.install(V0_3, V0_3)?;
-        old.join(&admin.invite(&[])?, &[])?;
-        admin.ensure_fails(&["set", "often-off=old"], "first update the agents of old")?;
-        ensure!(admin.weave(&["set", "gateways=admin"])?.contains("Set gateways=admin."));
-        admin.weave(&["set", "multicast=true"])?;
-        admin.ensure_fails(&["set", "gateways=old"], "update it")
     });
 }
 

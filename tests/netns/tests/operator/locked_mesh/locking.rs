@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Result, ensure};
 use serde_json::json;
 use weave_netns::probe::{self, Probe};
-use weave_netns::program::Version::{self, Oldest, Released, Today, V0_3, V0_4};
+use weave_netns::program::Version::{self, Released, Today};
 use weave_netns::{AgentOptions, Host, eventually, run_in_lab};
 
 use super::{Node, ensure_cannot_join, ensure_lasted, wait_members, wait_no_problems, wait_owners};
@@ -37,47 +37,19 @@ fn new_locked_mesh_is_closed_to_its_lan_until_opened() {
 }
 
 #[test]
-#[ignore = "needs an older release: make test-system"]
+#[ignore = "needs the last release: make test-system"]
 fn lock_unlock_and_going_back_lose_no_connection() {
-    check_lock_and_unlock(Released);
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_lock_and_unlock_with_0_4_lose_no_connection() {
-    check_lock_and_unlock(V0_4);
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_lock_and_unlock_with_0_3_lose_no_connection() {
-    check_lock_and_unlock(V0_3);
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_lock_waits_for_the_update_of_the_oldest_release() {
-    check_lock_and_unlock(Oldest);
-}
-
-fn check_lock_and_unlock(release: Version) {
     run_in_lab(|lab| {
         let (first, outdated, stranger) = (lab.host("first")?, lab.host("outdated")?, lab.host("stranger")?);
         first.launch(&AgentOptions::secured())?;
         first.wait_ready()?;
         let token = first.token()?;
-        outdated.install(release, release)?;
+        outdated.install(Released, Released)?;
         outdated.join(&token, &[])?;
         let (one, other) = (Node::new(&first)?, Node::new(&outdated)?);
         let connection = one.connect(&other)?;
         first.ensure_fails(&["invite"], "weave lock")?;
 
-        if release == Oldest {
-            let refused = first.try_weave(&["lock", "--yes"])?;
-            let names_agent = refused.stderr.contains("update") && refused.stderr.contains("outdated");
-            ensure!(!refused.success() && names_agent, "{refused:?}");
-            replace_agent(&outdated, Today)?;
-        }
         first.wait_connected(&[&outdated])?;
         first.ensure_fails(&["lock"], "--yes")?;
         ensure!(first.status(&[])?["membership"].is_null(), "a refused command has locked the mesh");
@@ -95,7 +67,7 @@ fn check_lock_and_unlock(release: Version) {
         first.weave(&["unlock", "--yes"])?;
         stranger.join(&token, &[])?;
         for (host, peer) in [(&outdated, &first), (&first, &outdated)] {
-            replace_agent(host, release)?;
+            replace_agent(host, Released)?;
             host.wait_connected(&[peer, &stranger])?;
         }
         Node::new(&first)?.wait_reaches(&Node::new(&stranger)?)?;
@@ -104,29 +76,13 @@ fn check_lock_and_unlock(release: Version) {
 }
 
 #[test]
-#[ignore = "needs an older release: make test-system"]
+#[ignore = "needs the last release: make test-system"]
 fn locked_mesh_keeps_its_list_through_update_and_going_back() {
-    check_list_through_update(Released);
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_locked_mesh_of_0_4_keeps_its_list_and_backup() {
-    check_list_through_update(V0_4);
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_locked_mesh_of_0_3_keeps_its_list_and_backup() {
-    check_list_through_update(V0_3);
-}
-
-fn check_list_through_update(release: Version) {
     run_in_lab(|lab| {
         let admin = lab.host("admin")?;
         let member = lab.host("member")?;
         let old = lab.host("old")?;
-        lab.hosts().iter().try_for_each(|host| host.install(release, release))?;
+        lab.hosts().iter().try_for_each(|host| host.install(Released, Released))?;
         let new = lab.host("new")?;
         admin.found_locked(&[])?;
         member.join(&admin.invite(&[])?, &[])?;
@@ -144,7 +100,7 @@ fn check_list_through_update(release: Version) {
 
         // Today's agent signs them, and the release follows.
         replace_member(&admin, Today, &member)?;
-        replace_member(&member, release, &admin)?;
+        replace_member(&member, Released, &admin)?;
         connection.wait_echoes(2)?;
         client.ensure_cut_off_from(&[&server])?;
         old.join(&admin.invite(&[])?, &[])?;
@@ -157,7 +113,7 @@ fn check_list_through_update(release: Version) {
         ensure!(member.status(&[])?["membership"]["settings"]["flow-readers"] == "all");
 
         // The release continues the list that today's agent has stored.
-        replace_member(&admin, release, &member)?;
+        replace_member(&admin, Released, &member)?;
         admin.weave(&["revoke", "--yes", "--no-wait", "old"])?;
         wait_members(&member, &["admin", "member"])?;
         wait_owners(&member, &["admin", "member"])?;

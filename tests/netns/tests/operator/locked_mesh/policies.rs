@@ -8,7 +8,6 @@ use serde_json::{Value, json};
 use weave_netns::command::Finished;
 use weave_netns::ns::Netns;
 use weave_netns::probe::{self, PORT, Probe, Server, ensure_all_dropped};
-use weave_netns::program::Version;
 use weave_netns::{Host, eventually, run_in_lab};
 
 use super::{wait_no_problems, wait_output};
@@ -336,36 +335,4 @@ fn compare(admin: &Host, routes: &[Route<'_>]) -> Result<()> {
         }
     }
     ensure_all_dropped(&denied)
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_agent_of_0_4_admits_no_node_by_its_name() {
-    run_in_lab(|lab| {
-        let [hub] = lab.locked_mesh(["hub"], &[])?;
-        let old = lab.host("old")?;
-        old.install(Version::V0_4, Version::V0_4)?;
-        old.join(&hub.invite(&[])?, &[])?;
-        let db = Container::start(&old, "shop", "db")?;
-        wait_reaches(&*hub.ns()?, db.service)?;
-        let output = admit(&hub, &[named_node("hub")])?;
-        ensure!(output.contains("the agents of old admit no node"), "{output}");
-        Probe::tcp(&*hub.ns()?, db.service).ensure_dropped()?;
-        wait_output(&hub, &["status"], "the agents of old admit none of them")?;
-
-        let rule =
-            json!({"action": "Deny", "to": [{"nodes": {"matchLabels": {"kubernetes.io/hostname": "hub"}}}]});
-        let denying = json!({
-            "apiVersion": "policy.networking.k8s.io/v1alpha2",
-            "kind": "ClusterNetworkPolicy",
-            "metadata": {"name": "not-the-hub"},
-            "spec": {"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "egress": [rule]},
-        });
-        let refused = apply_object(&hub, &denying, &[])?;
-        ensure!(
-            !refused.success() && refused.stderr.contains("first upgrade or start the agents of old"),
-            "{refused:?}"
-        );
-        Ok(())
-    });
 }

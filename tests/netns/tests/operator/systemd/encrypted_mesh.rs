@@ -25,19 +25,18 @@ pub(super) fn readme(start: &str) -> Result<&'static str> {
 }
 
 /// Builds today's package, and that of a release with its own scripts and unit. Returns their folder.
-fn build_both_packages(lab: &Lab, host: &Host, release: Version) -> Result<PathBuf> {
+fn build_both_packages(lab: &Lab, host: &Host) -> Result<PathBuf> {
     const EXTRACT: &str = r#"cd "$1/../.."
         git -c "safe.directory=$PWD" archive "$(cat "tests/releases/$2/commit.txt")" deploy CHANGELOG.md LICENSE | tar -x -C "$3""#;
-    let number = release.number();
+    let number = Version::Released.number();
     let folder = lab.scratch().join("packages");
     std::fs::create_dir(&folder)?;
     let mut extract = command::words("sh", ["-ec", EXTRACT, "extract", env!("CARGO_MANIFEST_DIR"), number]);
     extract.arg(&folder);
     command::succeed(extract, "")?;
-    host.install(release, release)?;
+    host.install(Version::Released, Version::Released)?;
     let released = host.agent_program().with_file_name(".");
-    let script = if release == Version::Oldest { "debian/build.sh" } else { "package/build.sh" };
-    build_package(&folder.join("deploy").join(script), &released, &folder, &format!("{number}.deb"))?;
+    build_package(&folder.join("deploy/package/build.sh"), &released, &folder, &format!("{number}.deb"))?;
     build_package(Path::new(BUILD), &lab.settings().binaries, &folder, &format!("{TODAY}.deb"))?;
     Ok(folder)
 }
@@ -102,26 +101,15 @@ fn follow_advice(node: &SystemdNode) -> Result<()> {
 #[test]
 #[ignore = "needs systemd: make test-system"]
 fn packets_stay_encrypted_through_update_and_reboot() {
-    check_update_and_reboot(Version::Released);
-}
-
-#[test]
-#[ignore = "needs systemd: make test-system STAGE=long"]
-fn long_packets_stay_encrypted_through_update_from_the_oldest_release() {
-    check_update_and_reboot(Version::Oldest);
-}
-
-fn check_update_and_reboot(release: Version) {
     run_in_lab(|lab| {
         let hosts = [lab.host("first")?, lab.host("second")?, lab.host("third")?];
-        let packages = build_both_packages(lab, &hosts[0], release)?;
+        let packages = build_both_packages(lab, &hosts[0])?;
         let file = lab.scratch().join("wire.pcap");
         let wire = Recording::start(lab.underlay(), BRIDGE, "ip or ip6", &file)?;
         let mut nodes =
             hosts.iter().map(|host| SystemdNode::start(host, &packages)).collect::<Result<Vec<_>>>()?;
-        nodes.iter().try_for_each(|node| install(node, release.number()))?;
+        nodes.iter().try_for_each(|node| install(node, Version::Released.number()))?;
 
-        // The token of 0.2.0 has no settings. With it, the second node encrypts only because the others require it.
         nodes[0].run("echo WEAVE_ENCRYPT=true >> /etc/weave/weave.env")?;
         join(&nodes[1], &nodes[0].run("systemctl enable --now weave && weave prime && weave token")?)?;
         let mut addresses = vec![attach(&nodes[0])?, attach(&nodes[1])?];
@@ -149,14 +137,10 @@ fn check_update_and_reboot(release: Version) {
         send_between(&nodes, &addresses)?;
         eventually("all paths are encrypted", || {
             let checked = nodes[0].run(readme("weave check")?)?;
-            // A node with a token of 0.2.0 warns that it encrypts only because the others require it.
-            let warnings = Vec::from_iter(checked.lines().filter(|row| row.starts_with("warning")));
-            let is_well = if release == Version::Oldest {
-                matches!(warnings[..], [only] if only.contains("this start lacks --encrypt"))
-            } else {
-                checked.contains("All is well")
-            };
-            ensure!(checked.contains("6 paths must be encrypted") && is_well, "{checked}");
+            ensure!(
+                checked.contains("6 paths must be encrypted") && checked.contains("All is well"),
+                "{checked}"
+            );
             Ok(())
         })?;
 

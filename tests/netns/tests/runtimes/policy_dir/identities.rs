@@ -174,21 +174,11 @@ fn check_projects_with_one_namespace(host: &Host) -> Result<()> {
 }
 
 #[test]
-#[ignore = "needs an older release: make test-system"]
+#[ignore = "needs the last release: make test-system"]
 fn identities_need_no_policies_and_outlast_updates_and_restarts() {
-    check_identities_after_update(Version::Released);
-}
-
-#[test]
-#[ignore = "needs an older release: make test-system STAGE=long"]
-fn long_containers_of_the_oldest_release_get_their_identities() {
-    check_identities_after_update(Version::Oldest);
-}
-
-fn check_identities_after_update(release: Version) {
     run_in_lab(|lab| {
         let host = lab.host("a")?;
-        host.install(release, release)?;
+        host.install(Version::Released, Version::Released)?;
         host.launch(&AgentOptions::founder(1, &[]))?;
         host.wait_ready()?;
         let (db, backup, plain) = (host.bare_pod("db")?, host.bare_pod("backup")?, host.bare_pod("plain")?);
@@ -197,12 +187,18 @@ fn check_identities_after_update(release: Version) {
         let server = (attach(&db, "--label=app=db")?.trim().parse::<IpAddr>()?, PORT).into();
         attach(&backup, "--label=app=backup")?;
         host.weave(&["attach", plain.name()])?;
+        let unlisted = host.bare_pod("unlisted")?;
+        host.weave(&["attach", unlisted.name()])?;
         host.stop_agent()?;
+        // A data directory of 0.2.0 has the name of such a container only for DNS.
+        let inode = std::os::unix::fs::MetadataExt::ino(&fs::metadata(unlisted.path())?);
+        fs::remove_file(host.data_dir().join(format!("cni/records/{inode}:ethwe")))?;
         host.install(Version::Today, Version::Today)?;
         host.relaunch()?;
         host.wait_ready()?;
         wait_identity(&host, &format!("shop {0} {0}", db.name()))?;
         wait_identity(&host, &format!("default {0} {0}", plain.name()))?;
+        wait_identity(&host, &format!("default {0} {0}", unlisted.name()))?;
 
         let _server = Server::start(&db, "db", PORT)?;
         wait_allowed(&backup, server)?;
