@@ -1,4 +1,4 @@
-//! Good and bad updates of an encrypted cluster of kubeadm, with traffic between two workers and with a real Prometheus.
+//! Good and bad updates of an encrypted cluster of kubeadm, with traffic between two workers, a route, and a real Prometheus.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -11,6 +11,7 @@ use weave_k8s::kubeadm::KubeadmCluster;
 use weave_k8s::node::pod_namespace;
 use weave_k8s::programs::in_repository;
 use weave_k8s::wait::{eventually, timeout_option};
+use weave_netns::exits::{PARTNER, wait_source};
 use weave_netns::ns::Netns;
 use weave_netns::probe::{self, Flow, Server};
 use weave_netns::program::Version;
@@ -19,6 +20,8 @@ use weave_netns::wait::{deadline, ensure_at_most, pause};
 use weave_netns::{Host, Lab, run_in_lab};
 
 const VALUES: &str = "encryption.enabled=true,image.pullPolicy=Never,env.WEAVE_METRICS_ADDR=:6782";
+/// Makes node2 the exit node for the server outside the cluster.
+const ROUTE: &str = "routes[0].to=203.0.113.0/24,routes[0].via[0]=node2";
 const PING_INTERVAL: Duration = Duration::from_millis(10);
 /// The longest pause of packets while one agent hands over to the next.
 const MAX_HANDOVER_GAP: Duration = Duration::from_millis(500);
@@ -132,7 +135,7 @@ fn check_late_failure(cluster: &KubeadmCluster) -> Result<()> {
 
 fn run_steps(lab: &Lab, cluster: &mut KubeadmCluster) -> Result<()> {
     let chart = cluster.release_chart.display().to_string();
-    helm(cluster, &["install", "weave-net", &chart, "--set", VALUES])?;
+    helm(cluster, &["install", "weave-net", &chart, "--set", VALUES, "--set", ROUTE])?;
     wait_for_rollout(cluster)?;
     let (client, _) = create_pod(cluster, 1)?;
     let (server_namespace, server) = create_pod(cluster, 2)?;
@@ -140,6 +143,10 @@ fn run_steps(lab: &Lab, cluster: &mut KubeadmCluster) -> Result<()> {
     // At the rollback, both ends restart in turn, and TCP's retransmissions can miss the time between them.
     let connect = || Flow::tcp(&client, server, PING_INTERVAL);
     let stream = eventually("the pods connect", connect)?;
+    let _partner = Server::start_at(lab.underlay(), "partner", PARTNER)?;
+    let exit = cluster.machines[2].host.address();
+    wait_source(&client, PARTNER, exit)?;
+    let routed = Flow::tcp(&client, PARTNER, PING_INTERVAL)?;
     let observer =
         Observer { prometheus: start_prometheus(lab, cluster)?, client, server, faults: RefCell::default() };
 
@@ -149,6 +156,7 @@ fn run_steps(lab: &Lab, cluster: &mut KubeadmCluster) -> Result<()> {
             wait_for_rollout(cluster)
         })?;
     }
+    wait_source(&observer.client, PARTNER, exit)?;
     run_bad_updates(cluster, &observer)?;
     observer.step("a scale-down", Expected::Nothing, || {
         kubectl(cluster, "drain node3 --ignore-daemonsets")?;
@@ -165,8 +173,11 @@ fn run_steps(lab: &Lab, cluster: &mut KubeadmCluster) -> Result<()> {
         helm(cluster, &["rollback", "weave-net", "1"])?;
         wait_for_rollout(cluster)
     })?;
-    stream.wait_echoes(10)?;
-    stream.finish()?;
+    wait_source(&observer.client, PARTNER, exit)?;
+    for flow in [stream, routed] {
+        flow.wait_echoes(10)?;
+        flow.finish()?;
+    }
     let faults = observer.faults.take();
     ensure!(faults.is_empty(), "{faults:#?}");
     Ok(())

@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_netns::cni::{self, Call};
+use weave_netns::exits::{PARTNER, Witness, wait_source};
 use weave_netns::lab::others;
 use weave_netns::pair::PASSWORD;
 use weave_netns::probe::{self, Flow, Server};
@@ -71,19 +72,21 @@ impl Mesh {
         Ok(())
     }
 
-    /// Replaces the programs node by node. Each node must keep its name, its ring and its pods.
+    /// Replaces the programs node by node.
     fn replace(&self, version: Version, method: &str) -> Result<()> {
-        for host in &self.hosts {
-            let before = stored_state(host)?;
-            ensure!(host.stop_agent()?.success(), "the agent of {} did not end cleanly", host.name());
-            host.install(version, version)?;
-            host.relaunch()?;
-            host.wait_ready()?;
-            let after = stored_state(host)?;
-            ensure!(after == before, "before: {before}\nafter: {after}");
-            self.wait_working(method)?;
-        }
-        Ok(())
+        self.hosts.iter().try_for_each(|host| self.replace_node(host, version, method))
+    }
+
+    /// Replaces the programs of a node, which must keep its name, its ring and its pods.
+    fn replace_node(&self, host: &Host, version: Version, method: &str) -> Result<()> {
+        let before = stored_state(host)?;
+        ensure!(host.stop_agent()?.success(), "the agent of {} did not end cleanly", host.name());
+        host.install(version, version)?;
+        host.relaunch()?;
+        host.wait_ready()?;
+        let after = stored_state(host)?;
+        ensure!(after == before, "before: {before}\nafter: {after}");
+        self.wait_working(method)
     }
 }
 
@@ -251,6 +254,57 @@ fn encrypted_connection_survives_update_and_going_back() {
         mesh.replace(Today, "sleeve")?;
         mesh.replace(Released, "sleeve")?;
         finish_resumed(flow)
+    });
+}
+
+#[test]
+#[ignore = "needs the last release: make test-system"]
+fn locked_mesh_with_routes_upgrades_and_rolls_back_under_traffic() {
+    run_in_lab(|lab| {
+        let hosts = [lab.host("admin")?, lab.host("exit")?, lab.host("site")?];
+        let [admin, exit, site] = &hosts;
+        hosts.iter().try_for_each(|host| host.install(Released, Released))?;
+        admin.found_locked(&[])?;
+        for member in [exit, site] {
+            member.join(&admin.invite(&[])?, &[])?;
+            wait_balanced(member)?;
+        }
+        let pods = hosts.iter().map(|host| serving_pod(host)).collect::<Result<_>>()?;
+        let mesh = Mesh { hosts: hosts.to_vec(), pods, flags: &[] };
+        mesh.wait_working("sleeve")?;
+        let _partner = Server::start_at(lab.underlay(), "partner", PARTNER)?;
+        admin.route("add default --via exit --from billing")?;
+        let clients = [admin.pod_in("billing")?, site.pod_in("billing")?];
+        let wait_routed = || clients.iter().try_for_each(|it| wait_source(it.ns(), PARTNER, exit.address()));
+        wait_routed()?;
+
+        let witness = Witness::start(lab, "tcp")?;
+        let mut flows = Vec::new();
+        for ((from, _), (to, _)) in mesh.pods.iter().zip(mesh.pods.iter().cycle().skip(1)) {
+            flows.push(Flow::tcp(from.ns(), to.service(), INTERVAL)?);
+        }
+        for client in &clients {
+            flows.push(Flow::tcp(client.ns(), PARTNER, INTERVAL)?);
+        }
+
+        let steps =
+            [Today, Released].into_iter().flat_map(|version| hosts.iter().map(move |it| (it, version)));
+        for (number, (host, version)) in steps.enumerate() {
+            mesh.replace_node(host, version, "sleeve")?;
+            ensure!(host.status(&[])?["version"] == version.number(), "{} has another version", host.name());
+            wait_routed()?;
+            flows.iter().try_for_each(|flow| flow.wait_echoes(2))?;
+            // Each version signs changes that the other applies. The command waits for all members.
+            admin.route(&format!("add 198.51.100.{number}/32 --via exit"))?;
+        }
+
+        for host in &hosts {
+            let status = host.status(&[])?;
+            let routes = status["node"]["routes"].as_array().map(Vec::len);
+            ensure!(status["membership"]["locked"] == true && routes == Some(7), "{status}");
+        }
+        flows.into_iter().try_for_each(finish_resumed)?;
+        witness.ensure_only(&[exit])
     });
 }
 
