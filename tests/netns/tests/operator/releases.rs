@@ -335,6 +335,55 @@ fn plugin_and_agent_of_different_versions_attach_pods() {
     });
 }
 
+/// Gives a node the data directory that a release wrote for a node of its name. Returns the last report of that agent.
+fn unpack_store(host: &Host, release: &str) -> Result<Value> {
+    let archive = format!("{}/../releases/{release}/{}.tar.gz", env!("CARGO_MANIFEST_DIR"), host.name());
+    ensure!(Command::new("tar").args(["-xzf", &archive]).current_dir(host.data_dir()).status()?.success());
+    Ok(serde_json::from_slice(&std::fs::read(host.data_dir().join("report.json"))?)?)
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn nodes_that_were_off_since_0_2_form_their_mesh_again() {
+    run_in_lab(|lab| {
+        let host = |name: &str| lab.host_with(HostOptions::new(name).machine_id("golden"));
+        let hosts = [host("founder")?, host("joiner")?];
+        let reports = [unpack_store(&hosts[0], "0.2.0")?, unpack_store(&hosts[1], "0.2.0")?];
+        // The founder had the same secret in a file outside of its data directory.
+        let secret = std::fs::read_to_string(hosts[1].data_dir().join("cluster-secret"))?;
+        let options = AgentOptions::default().secret(&secret).flags(&["--resume", "--no-policies"]);
+
+        for (host, report) in hosts.iter().zip(&reports) {
+            host.launch(&options)?;
+            host.wait_ready()?;
+            let status = host.status(&[])?;
+            for field in ["/name", "/ipam/universe", "/ipam/entries"] {
+                ensure!(status.pointer(field) == report.pointer(field), "{field}: {report}\n{status}");
+            }
+            // That release saved no options, but its paths show that it has encrypted.
+            eventually("the lost encryption is named", || {
+                let warnings = host.status(&[])?["warnings"].to_string();
+                ensure!(warnings.contains("encrypted before the update"), "{warnings}");
+                Ok(())
+            })?;
+            host.stop_agent()?;
+        }
+
+        for host in &hosts {
+            host.launch(&options.clone().flag("--encrypt"))?;
+        }
+        let pods = hosts.iter().map(|host| serving_pod(host)).collect::<Result<_>>()?;
+        let mesh = Mesh { hosts: hosts.into(), pods, flags: &[] };
+        mesh.wait_working("sleeve")?;
+        let warnings = mesh.hosts[0].status(&[])?["warnings"].to_string();
+        ensure!(!warnings.contains("--encrypt"), "{warnings}");
+
+        // The third owner of that mesh has no store here.
+        eventually("the peer is removed", || mesh.hosts[1].weave(&["rmpeer", "b"]))?;
+        mesh.wait_working("sleeve")
+    });
+}
+
 #[test]
 #[ignore = "needs root: make test"]
 fn nodes_with_the_unsigned_ring_form_their_mesh_again() {
@@ -342,13 +391,7 @@ fn nodes_with_the_unsigned_ring_form_their_mesh_again() {
         let host = |name: &str| lab.host_with(HostOptions::new(name).machine_id("golden"));
         let hosts = [host("founder")?, host("joiner")?];
         for host in &hosts {
-            let archive =
-                format!("{}/../releases/43ffc2c/{}.tar.gz", env!("CARGO_MANIFEST_DIR"), host.name());
-            std::fs::create_dir_all(host.data_dir())?;
-            ensure!(
-                Command::new("tar").args(["-xzf", &archive]).current_dir(host.data_dir()).status()?.success()
-            );
-            let report: Value = serde_json::from_slice(&std::fs::read(host.data_dir().join("report.json"))?)?;
+            let report = unpack_store(host, "43ffc2c")?;
             host.launch(
                 &AgentOptions::with_peers(&others(&hosts, host)).flag("--ipalloc-range=10.32.0.0/16"),
             )?;
