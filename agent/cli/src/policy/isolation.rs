@@ -1,10 +1,7 @@
-//! Asks the members of the mesh what would keep new policies from working as written.
-//!
-//! Any policy isolates a container whose labels are unknown, and older agents ignore the labels of nodes.
+//! Asks the members of the mesh for containers whose labels are unknown, which any policy isolates.
 
 use std::collections::BTreeMap;
 
-use weave_policy::{ClusterState, OlderAgentEffect, Policy};
 use weave_proto::PeerName;
 use weave_proto::local::control::{PeerAnswer, PeerQuery};
 use weave_proto::local::status::Status;
@@ -20,12 +17,10 @@ use crate::error::CommandResult;
 /// The most containers or nodes that a message names.
 const MAX_NAMED: usize = 20;
 
-/// What the members have reported about their containers and versions.
+/// What the members have reported about their containers.
 pub(super) struct MemberReports {
     /// The containers with unknown labels, each with its node.
     isolated: Vec<String>,
-    /// The host names of the nodes whose agents ignore the labels of nodes.
-    older_agents: Vec<String>,
     /// The members that have sent no list of containers, with their host names.
     unchecked: BTreeMap<PeerName, String>,
 }
@@ -33,8 +28,7 @@ pub(super) struct MemberReports {
 impl MemberReports {
     /// Asks all reachable nodes for their status.
     pub(super) fn request(agent: &AgentClient, status: &Status) -> CommandResult<Self> {
-        let mut reports =
-            Self { isolated: Vec::new(), older_agents: Vec::new(), unchecked: member_names(status) };
+        let mut reports = Self { isolated: Vec::new(), unchecked: member_names(status) };
         let query = PeerQuery {
             peers: Vec::from_iter(reachable_peers(status)),
             query: Query::Status { brief: false },
@@ -54,31 +48,6 @@ impl MemberReports {
 
     pub(super) const fn has_isolated_containers(&self) -> bool {
         !self.isolated.is_empty()
-    }
-
-    /// Returns how agents before 0.5.0, which ignore the labels of nodes, would read the manifests.
-    pub(super) fn compatibility(&self, manifests: &ClusterState) -> Compatibility {
-        // Admitting too much is unsafe, so a member of unknown version counts as older here.
-        let possibly_older: Vec<_> = self.older_agents.iter().chain(self.unchecked.values()).collect();
-        if !possibly_older.is_empty()
-            && let Some(policy) = first_policy_with(OlderAgentEffect::AdmitsMore, manifests)
-        {
-            let nodes = abridged(possibly_older, MAX_NAMED);
-            let refusal = format!(
-                "{policy} excludes nodes by their labels, which agents before 0.5.0 ignore: first upgrade or \
-                 start the agents of {nodes}"
-            );
-            return Compatibility::AdmitsMore { refusal };
-        }
-
-        if !self.older_agents.is_empty()
-            && first_policy_with(OlderAgentEffect::AdmitsLess, manifests).is_some()
-        {
-            let nodes = abridged(&self.older_agents, MAX_NAMED);
-            let note = format!("the agents of {nodes} admit no node by its labels until you upgrade them");
-            return Compatibility::AdmitsLess { note };
-        }
-        Compatibility::NoKnownDifference
     }
 
     /// Returns notes on the isolated containers, and on the members that have not listed theirs.
@@ -102,9 +71,6 @@ impl MemberReports {
         let Some(ipam) = &reported.ipam else { return };
         let nickname = &reported.nickname;
         self.unchecked.remove(&peer);
-        if weave_policy::ignores_node_labels(&reported.version) {
-            self.older_agents.push(nickname.to_string());
-        }
 
         for allocation in &ipam.allocations {
             // The node's own addresses have no interface on the host.
@@ -115,21 +81,4 @@ impl MemberReports {
             }
         }
     }
-}
-
-/// How the oldest agents of the mesh would enforce new policies, compared with what these say.
-pub(super) enum Compatibility {
-    /// An agent would deny connections that the policies allow.
-    AdmitsLess {
-        note: String,
-    },
-    /// An agent may allow connections that the policies deny.
-    AdmitsMore {
-        refusal: String,
-    },
-    NoKnownDifference,
-}
-
-fn first_policy_with(effect: OlderAgentEffect, manifests: &ClusterState) -> Option<&Policy> {
-    manifests.policies.values().find(|policy| policy.older_agent_effect() == Some(effect))
 }

@@ -316,8 +316,8 @@ impl PeerObject {
         // Only a selector can stand for nodes, and it is always the only peer of its object.
         match peers.first().and_then(Peer::as_nodes) {
             Some(nodes) if action == Action::Accept => Ok(vec![nodes]),
-            // Agents before 0.5.0 take it for an empty namespace (see `crate::node_peers`). They would skip
-            // the Deny or Pass, and so admit more.
+            // Another network plugin takes it for an empty namespace. It would skip the Deny or Pass, and so
+            // admit more.
             Some(_) => Err(FieldError::new("the namespace of nodes is supported only in Accept rules")),
             None => Ok(peers),
         }

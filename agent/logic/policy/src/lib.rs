@@ -54,10 +54,7 @@ pub use model::{
     Action, Change, ClusterState, Direction, Endpoint, IpBlock, NamedPort, Node, ObjectName, Peer, Pod,
     PodPool, PodSelector, PodUid, Pods, Policy, PortMatch, Rule, Snapshot, Tier, Update, WorkloadRef,
 };
-pub use node_peers::{
-    BINDINGS_NAMESPACE, HOST_NAME_LABEL, NODES_NAMESPACE, NodeNaming, OlderAgentEffect, PEER_LABEL,
-    ignores_node_labels,
-};
+pub use node_peers::{BINDINGS_NAMESPACE, HOST_NAME_LABEL, NODES_NAMESPACE, NodeNaming, PEER_LABEL};
 pub use objects::OVERLAY_ANNOTATION;
 pub use ports::{PortRange, Ports, Protocol};
 pub use problem::Problem;

@@ -19,7 +19,7 @@ use crate::client::AgentClient;
 use crate::error::{CommandError, CommandResult, Exit};
 use crate::members::PolicyWithoutContainers;
 use crate::policy::args::ApplyArgs;
-use crate::policy::isolation::{Compatibility, MemberReports};
+use crate::policy::isolation::MemberReports;
 use crate::policy::observed::{Observations, ensure_safe, trial_text};
 use crate::terminal::Terminal;
 
@@ -95,8 +95,7 @@ impl Effects {
 /// Runs the checks that guard both a real apply and a dry run. Each step prints its findings before the next
 /// can fail, because the errors refer to those lines.
 ///
-/// Fails if an older agent would read the policies as allowing more than they do, or if `--fail-on-opening`
-/// is set and there is an opening.
+/// Fails if `--fail-on-opening` is set and there is an opening.
 pub(super) fn run_common_checks(
     agent: &AgentClient,
     args: &ApplyArgs,
@@ -111,11 +110,6 @@ pub(super) fn run_common_checks(
         false
     } else {
         let reports = MemberReports::request(agent, status)?;
-        match reports.compatibility(manifests) {
-            Compatibility::AdmitsLess { note } => terminal.print_notes([note]),
-            Compatibility::AdmitsMore { refusal } => return Err(CommandError::failed(refusal)),
-            Compatibility::NoKnownDifference => {}
-        }
         terminal.print_notes(reports.notes());
         reports.has_isolated_containers()
     };

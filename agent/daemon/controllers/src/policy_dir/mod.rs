@@ -16,7 +16,6 @@ mod content;
 mod folder;
 mod mesh;
 mod node_names;
-mod older_agents;
 mod other_networks;
 mod references;
 mod stamp;
@@ -158,16 +157,12 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         let identities = self.identities.clone();
         let host_resolvers = watch::Sender::new(resolvers::read(&resolv_conf));
         let me = self.me;
-        let event_loop = self.event_loop.clone();
 
-        let older = watch::Sender::default();
         let file = self.references_file.clone();
-        let references =
-            ReferenceMonitor::new(engine.clone(), older.subscribe(), me.to_string(), file, notes.clone());
+        let references = ReferenceMonitor::new(engine.clone(), me.to_string(), file, notes.clone());
         tokio::select! {
             result = self.update_engine(policies.clone(), host_resolvers.subscribe(), &references) => result,
             () = references.run() => Ok(()),
-            () = older_agents::watch(me, &event_loop, &engine, &older, || references.request_check()) => Ok(()),
             () = resolvers::watch(&resolv_conf, &host_resolvers) => Ok(()),
             Some(result) = OptionFuture::from(folder) => result,
             () = other_networks::watch(&cni, &engine, &identities, &notes) => Ok(()),

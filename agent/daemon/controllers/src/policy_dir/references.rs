@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Mutex, Notify, watch};
+use tokio::sync::{Mutex, Notify};
 use weave_node::policy::PolicyHandle;
 use weave_policy::{
     ClusterState, Direction, Endpoint, HOST_NAME_LABEL, Node, ObjectName, PEER_LABEL, Peer, Pod, Policy,
@@ -17,7 +17,6 @@ use weave_proto::identity::DEFAULT_NAMESPACE;
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_state_files::data_dir::{DataFile, json};
 
-use super::older_agents;
 use super::summary::first_of;
 
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
@@ -31,8 +30,6 @@ const MAX_WORKLOADS: usize = 256;
 /// Records what the policies refer to, and keeps the warning up to date.
 pub(super) struct ReferenceMonitor {
     engine: PolicyHandle,
-    /// The host names of the agents before 0.5.0.
-    older: watch::Receiver<Vec<String>>,
     own_node: String,
     file: DataFile,
     notes: Notes,
@@ -48,17 +45,11 @@ struct MonitorState {
 }
 
 impl ReferenceMonitor {
-    pub(super) fn new(
-        engine: PolicyHandle,
-        older: watch::Receiver<Vec<String>>,
-        own_node: String,
-        file: DataFile,
-        notes: Notes,
-    ) -> Self {
+    pub(super) fn new(engine: PolicyHandle, own_node: String, file: DataFile, notes: Notes) -> Self {
         // `load` reports an unreadable file. The present holders then count as the first ones.
         let references: References = file.load(json).unwrap_or_default();
         let state = Mutex::new(MonitorState { saved: references.clone(), references });
-        Self { engine, older, own_node, file, notes, state, requested: Notify::new() }
+        Self { engine, own_node, file, notes, state, requested: Notify::new() }
     }
 
     /// Makes [`Self::run`] check the references after its pause.
@@ -84,8 +75,7 @@ impl ReferenceMonitor {
         if let Some(cluster) = &cluster
             && !cluster.nodes.is_empty()
         {
-            let mut problems = older_agent_problems(cluster, &self.older.borrow());
-            problems.extend(references.check(cluster, &self.own_node));
+            let problems = references.check(cluster, &self.own_node);
             let warning = first_of(&problems)
                 .map(|text| format!("{text}: see docs/tasks/container-policies.md#outdated-policies"));
             self.notes.set(ProblemKind::PolicyReferences, warning);
@@ -101,10 +91,6 @@ impl ReferenceMonitor {
         }
         took
     }
-}
-
-fn older_agent_problems(cluster: &ClusterState, older: &[String]) -> Vec<String> {
-    cluster.policies.values().filter_map(|policy| older_agents::problem(policy, older)).collect()
 }
 
 /// What each policy has referred to. This is the format of the file.
