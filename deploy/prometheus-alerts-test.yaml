@@ -223,7 +223,7 @@ tests:
           - {labels: '{alertname="WeaveOtherNetwork", instance="node3"}', value: 1}
           - {labels: '{alertname="WeaveUpdateStalled", instance="node5"}', value: 1}
 
-  - name: a broken route, a lost standby and an old agent raise one alert each
+  - name: a broken route, a lost standby and stale routes raise one alert each
     interval: 1m
     input_series:
       - series: weave_route_up{job="weave", instance="node1", destination="192.168.7.0/24", from="all"}
@@ -236,7 +236,7 @@ tests:
         values: 1x20
       - series: weave_route_exit_ready{job="weave", instance="node1", destination="default", from="billing", exit="hub2"}
         values: 0x20
-      - series: weave_problem_causes{job="weave", instance="node1", cause="UnsupportedRoutes"}
+      - series: weave_problem_causes{job="weave", instance="node1", cause="StaleRoutes"}
         values: 1x20
     promql_expr_test:
       - expr: count by (alertname, destination, exit) (ALERTS{alertstate="firing", alertname=~"WeaveRoute.*|WeaveExit.*"})

@@ -189,7 +189,7 @@ groups:
           runbook: docs/reference/metrics.md#weaveexitnodedown
 
       - alert: WeaveRoutesNotApplied
-        expr: count by (job, cause) (weave_problem_causes{job="weave", cause=~"StaleRoutes|UnsupportedRoutes"} > 0)
+        expr: count by (job, cause) (weave_problem_causes{job="weave", cause="StaleRoutes"} > 0)
         for: 5m
         labels:
           severity: warning

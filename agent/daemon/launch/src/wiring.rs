@@ -181,7 +181,6 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
 
     wiring.spawn_once("the warnings of damaged files", expire_damage_warnings(wiring.notes.clone()));
     wiring.watch_differences();
-    wiring.watch_route_support();
     wiring.watch_networks(settings.kubernetes.cni_conf_dir.clone());
     wiring.spawn_migration_tasks(settings);
     wiring.watch_tcp_port(settings);

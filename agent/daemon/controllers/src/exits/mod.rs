@@ -30,7 +30,7 @@ use weave_routes::uplink::{can_forward, own_networks};
 use self::containers::Containers;
 use self::saved::Saved;
 use crate::identity::{ContainerUpdates, Identities, UpdateError, UpdateRequests, resolvers};
-use crate::routes::RoutesReceiver;
+use crate::routes::{RouteFeed, RoutesReceiver};
 
 /// How often the node's own routes, its resolvers and its containers are read.
 const READ_INTERVAL: Duration = Duration::from_millis(900);
@@ -47,11 +47,15 @@ pub struct ExitsHandle {
 
 impl ExitsHandle {
     /// Returns the handle, and the ends that [`ExitController`] needs.
-    pub fn new(routes: RoutesReceiver) -> (Self, ExitChannels) {
+    pub fn new(feed: RouteFeed) -> (Self, ExitChannels) {
+        let routes = feed.subscribe();
         let (updates, requests) =
             ContainerUpdates::new("the routes through other nodes are not in force yet");
         let (sender, status) = watch::channel(Vec::new());
-        (Self { routes: routes.clone(), updates, status }, ExitChannels { routes, requests, status: sender })
+        (
+            Self { routes: routes.clone(), updates, status },
+            ExitChannels { _feed: feed, routes, requests, status: sender },
+        )
     }
 
     pub(crate) fn has_routes(&self) -> bool {
@@ -65,6 +69,9 @@ impl ExitsHandle {
 }
 
 pub struct ExitChannels {
+    /// Keeps the channel of the routes open. The task that follows the member list ends to request a restart, and
+    /// a reader that failed at that moment would make the agent exit instead.
+    _feed: RouteFeed,
     routes: RoutesReceiver,
     requests: UpdateRequests,
     status: watch::Sender<Vec<RouteStatus>>,

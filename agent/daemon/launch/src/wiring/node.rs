@@ -50,7 +50,7 @@ impl Wiring {
 
     /// Starts the task that applies the routes through other nodes.
     pub(super) fn spawn_exits(&mut self, settings: &Settings, me: PeerName) -> ExitsHandle {
-        let (handle, channels) = ExitsHandle::new(self.routes.subscribe());
+        let (handle, channels) = ExitsHandle::new(self.routes.clone());
         let controller = ExitController {
             me,
             node: self.node.clone(),

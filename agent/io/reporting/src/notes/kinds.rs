@@ -358,8 +358,6 @@ kinds! {
         StaleRoutes: Warning,
         /// The routes cannot be saved.
         UnsavedRoutes: Warning,
-        /// The mesh has routes, and agents that ignore them.
-        UnsupportedRoutes: Warning,
         /// A setting of the mesh names a revoked node.
         SettingReferences: Warning,
         /// Only some peers require encryption.

@@ -13,7 +13,6 @@ use weave_routes::{RouteError, RouteList, stored};
 use weave_settings::table::{IPV6_PREFIX, Values};
 
 use super::{MemberCommands, invalid, refused};
-use crate::routes::support;
 
 impl MemberCommands {
     /// Adds a route, or replaces the one with the same destination and namespaces.
@@ -26,13 +25,6 @@ impl MemberCommands {
         after
             .check_pod_cidrs([self.settings.network.range].into_iter().chain(ipv6_range))
             .map_err(invalid)?;
-
-        // Later routes are accepted, so that an old agent that has joined since cannot block a repair.
-        if before.is_empty()
-            && let Some(obstacle) = support::describe(&self.event_loop.read(support::old_agents).await?)
-        {
-            return Err(refused(format!("no route was added: {obstacle}")));
-        }
         self.store_routes(&list, before, after).await
     }
 
