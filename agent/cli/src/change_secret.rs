@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
-use weave_proto::local::control::{FailureCode, PeerAnswer, PeerQuery};
+use weave_proto::local::control::{PeerAnswer, PeerQuery};
 use weave_proto::local::status::Status;
 use weave_proto::peer::Query;
 use weave_proto::text::abridged;
@@ -59,7 +59,6 @@ pub(super) struct ChangeSecretArgs {
 /// Why the command waits for a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Obstacle {
-    OldAgent,
     NoAnswer,
     OtherSecrets,
     /// A node outside the cluster has other secrets.
@@ -69,7 +68,6 @@ enum Obstacle {
 impl Obstacle {
     fn advice(self, namespace: &str) -> String {
         match self {
-            Self::OldAgent => "an agent of 0.2.0 cannot report its secrets, so upgrade it".to_owned(),
             Self::NoAnswer => {
                 "no answer. --without NODE skips a node that is down: a Node gets the new secret when it \
                  returns, but an external node then needs a new token"
@@ -250,7 +248,6 @@ fn obstacle(status: &Status, answer: &PeerAnswer, fingerprint: u64) -> Option<Ob
         Ok(reported) if reported.as_u64() == Some(fingerprint) => None,
         Ok(_) if is_outside(status, answer.peer) => Some(Obstacle::ExternalNode),
         Ok(_) => Some(Obstacle::OtherSecrets),
-        Err(failure) if failure.code == FailureCode::Unsupported => Some(Obstacle::OldAgent),
         Err(_) => Some(Obstacle::NoAnswer),
     }
 }

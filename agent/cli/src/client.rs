@@ -69,13 +69,6 @@ fn why_not_running(socket: &Path) -> String {
     })
 }
 
-/// Returns whether an agent that refuses a request for policies with this code has no policy engine.
-///
-/// An agent whose engine is off is `NotReady`. An older agent cannot parse the request, and calls it `Invalid`.
-const fn means_no_policy_engine(code: FailureCode) -> bool {
-    matches!(code, FailureCode::NotReady | FailureCode::Invalid | FailureCode::Unsupported)
-}
-
 /// A client of the control socket. Each request has its own connection.
 #[derive(Debug, Clone)]
 pub(crate) struct AgentClient {
@@ -106,7 +99,8 @@ impl AgentClient {
     pub(crate) fn enforced_policies(&self, pods: PodSelection) -> Result<Option<PolicyObjects>, ClientError> {
         match self.policies(pods) {
             Ok(objects) => Ok(Some(objects)),
-            Err(ClientError::Refused(failure)) if means_no_policy_engine(failure.code) => Ok(None),
+            // An agent whose engine is off answers with this code.
+            Err(ClientError::Refused(failure)) if failure.code == FailureCode::NotReady => Ok(None),
             Err(error) => Err(error),
         }
     }

@@ -18,8 +18,8 @@ pub(crate) fn differing_from(agent: &AgentClient, given: &Path) -> Option<PathBu
     differs.then_some(reported)
 }
 
-/// Asks the agent for its `--data-dir`. The callers must also work with a stopped or broken agent, and with
-/// those before 0.4.0, so each failure gives `None`.
+/// Asks the agent for its `--data-dir`. The callers must also work with a stopped or broken agent, so
+/// each failure gives `None`.
 fn reported_by(agent: &AgentClient) -> Option<PathBuf> {
     let name = agent.status().ok()?.name;
     let mut answers = settings::ask(agent, vec![name]).ok()?;

@@ -19,8 +19,7 @@ use self::assignment::{Assignment, Changes, parse_assignment, resolve_assignment
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult};
 use super::members::{
-    Change, Details, Goal, Outcome, admin_status, consequences, locked_status, refuse_old_agents, report,
-    wait_for_nodes,
+    Change, Details, Goal, Outcome, admin_status, consequences, locked_status, report, wait_for_nodes,
 };
 use super::terminal::{JsonArgs, Terminal};
 
@@ -72,7 +71,7 @@ fn change(agent: &AgentClient, args: &SetArgs, terminal: &mut Terminal<'_>) -> C
     let status = admin_status(agent, IN_KUBERNETES, terminal)?;
     let changes = resolve_assignments(&status, &args.assignments)?;
     let transition = Transition::new(&status, &changes);
-    transition.check(agent)?;
+    transition.check()?;
     terminal.print_notes(consequences(agent, &status, &transition.after, Source::Mesh)?);
 
     agent.members(MembersRequest::Set { settings: changes })?;
@@ -107,17 +106,10 @@ impl<'a> Transition<'a> {
         shared_settings().filter(|setting| self.before.get(setting.name) != self.after.get(setting.name))
     }
 
-    /// Refuses values that contradict each other, or that a connected agent does not know.
-    fn check(&self, agent: &AgentClient) -> CommandResult {
-        // The command must check this itself, because an agent of 0.4.0 does not.
+    /// Refuses values that contradict each other, as a mistake in the command line.
+    fn check(&self) -> CommandResult {
         shared::check_combination(&self.before, &self.after, self.status.node.ipv6_range.is_some())
-            .map_err(|error| CommandError::usage(error.to_string()))?;
-
-        let mut added = self.changed_settings().filter(|setting| !self.before.contains_key(setting.name));
-        if added.any(|setting| setting.marks_members) {
-            refuse_old_agents(agent, self.status)?;
-        }
-        Ok(())
+            .map_err(|error| CommandError::usage(error.to_string()))
     }
 
     /// Prints each changed value, and the effects that the operator may not expect.

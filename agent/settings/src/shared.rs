@@ -1,8 +1,8 @@
 //! Parses the shared settings of a locked mesh, and checks a change of them.
 //!
 //! The member list has the settings as text, so that an agent passes on the keys and values of later versions.
-//! The admin node's agent checks each change. `weave set` makes the same check first, because an agent of 0.4.0
-//! makes none.
+//! The admin node's agent checks each change. `weave set` makes the same check first, so that it prints no
+//! consequences of an impossible change.
 
 use std::num::NonZeroU16;
 

@@ -15,7 +15,7 @@ const IPAM_OPTIONS: &str = "ipam_options";
 const OPTIONS: [&str; 3] = ["mtu", "runDir", "dataDir"];
 
 /// The key in a network's `ipam_options` that gives its containers the agent's DNS server. podman clears
-/// `dns_enabled` in a network without its IPAM, and the plugin of 0.2.0 would refuse a new key in `options`.
+/// `dns_enabled` in a network without its IPAM, and its saved networks have this key.
 pub(super) const AGENT_DNS: &str = "weave_dns";
 
 /// A network, as netavark passes it. It is untyped, because `create` must check and return also the settings

@@ -166,7 +166,7 @@ pub struct LockCandidate {
     pub key: Option<PeerKey>,
     /// Whether links lead to it now.
     pub reachable: bool,
-    /// Whether the version of its agent supports member lists.
+    /// Whether its agent keeps a member list, which depends on its options.
     pub supported: bool,
 }
 

@@ -163,7 +163,7 @@ fn take_over(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult<Outcome> {
     let before = membership(status)?;
-    // An agent of 0.3.0 would refuse the state that follows the key.
+    // The agent needs only the key, and the state can be larger than a request.
     let key = SecretText(backup::without_state(&backup::read(file)?).to_owned());
     terminal.print_notes(outdated_list_note(status));
 

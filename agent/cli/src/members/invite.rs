@@ -13,7 +13,6 @@ use weave_status::absence::MIN_ABSENCE_SECS;
 use weave_status::render::Table;
 
 use super::checks::{admin_status, locked_status, membership};
-use super::old_agents::refuse_old_agents;
 use super::outcome::{Outcome, report};
 use super::rollout::{GOSSIP_TIMEOUT, Goal, wait_for_nodes};
 use crate::client::AgentClient;
@@ -103,12 +102,7 @@ pub(crate) fn run(agent: &AgentClient, args: &InviteArgs, terminal: &mut Termina
         Some(id) => {
             report(args.output, terminal, |terminal| cancel(agent, &status, &id.to_string(), terminal))
         }
-        None => {
-            if args.absence_mark().is_some() {
-                refuse_old_agents(agent, &status)?;
-            }
-            create(agent, args, terminal)
-        }
+        None => create(agent, args, terminal),
     }
 }
 

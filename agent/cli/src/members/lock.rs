@@ -36,11 +36,11 @@ pub(crate) const LOCK: &str = "\
 Lock this mesh, so that it admits only its present nodes and those that `weave invite` invites. This node becomes the admin \
 node. Connections last, and the commands of `weave token` admit no further nodes.
 
-The command first lists the nodes, and admits exactly these. All agents must be newer than 0.2.0.";
+The command first lists the nodes, and admits exactly these.";
 
 pub(crate) const UNLOCK: &str = "\
 Unlock this mesh, so that the mesh secret alone admits a node. Revoked nodes and all old invitations have that secret. \
-Run this on the admin node before you go back to 0.2.0.";
+Run this on the admin node.";
 
 const IN_KUBERNETES: &str = "it has no lock, because the API server holds its Nodes, settings and policies. \
                              To shut a machine out, run `kubectl weave change-secret`";
@@ -61,7 +61,7 @@ pub(crate) fn lock(
     // List this node first.
     preview.peers.sort_by_cached_key(|peer| (peer.name != status.name, host_name(peer)));
     terminal.print_table(&table(&status, &preview))?;
-    ensure_updated(&status, &preview)?;
+    ensure_supported(&status, &preview)?;
 
     terminal.print_notes(remaining_gaps(&status, &preview));
     terminal.print_notes(earlier_settings_note(&status));
@@ -76,16 +76,17 @@ pub(crate) fn lock(
 }
 
 /// Refuses the lock while the agent of a future member does not support it.
-fn ensure_updated(status: &Status, preview: &LockPreview) -> CommandResult {
-    let outdated = preview.peers.iter().filter(|peer| Admission::of(status, peer) == Admission::AfterUpdate);
-    let outdated: Vec<_> = outdated.map(host_name).collect();
-    if outdated.is_empty() {
+fn ensure_supported(status: &Status, preview: &LockPreview) -> CommandResult {
+    let unsupported =
+        preview.peers.iter().filter(|peer| Admission::of(status, peer) == Admission::Unsupported);
+    let unsupported: Vec<_> = unsupported.map(host_name).collect();
+    if unsupported.is_empty() {
         return Ok(());
     }
     Err(CommandError::failed(format!(
-        "cannot lock yet: waiting for the update of these agents, which have 0.2.0 or older: {}. \
-         Update them, or remove those that are gone with `weave rmpeer`. Then run `weave lock` again",
-        outdated.join(", ")
+        "cannot lock the mesh, because the agents of {} keep no member list. Start them without --kubernetes, \
+         --outside-cluster and --open-to-anyone, or remove those that are gone with `weave rmpeer`",
+        unsupported.join(", ")
     )))
 }
 
@@ -120,8 +121,8 @@ fn host_name(peer: &LockCandidate) -> String {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Admission {
     Admitted(PeerKey),
-    /// Its agent does not support locked meshes.
-    AfterUpdate,
+    /// Its agent has an option that rules a lock out.
+    Unsupported,
     Revoked,
     UnknownKey,
 }
@@ -133,7 +134,7 @@ impl Admission {
         }
         match peer.key {
             Some(key) if peer.supported => Self::Admitted(key),
-            Some(_) => Self::AfterUpdate,
+            Some(_) => Self::Unsupported,
             None => Self::UnknownKey,
         }
     }
@@ -154,7 +155,7 @@ fn table(status: &Status, preview: &LockPreview) -> Table {
         };
         let verdict = match Admission::of(status, peer) {
             Admission::Admitted(_) => "yes",
-            Admission::AfterUpdate => "after its update",
+            Admission::Unsupported => "no: it keeps no member list",
             Admission::Revoked => "no: it was revoked",
             Admission::UnknownKey => "no: its key is unknown",
         };
@@ -222,8 +223,6 @@ pub(crate) fn unlock(
     terminal.print_notes([
         "all open invitations are cancelled",
         "each node keeps the last settings and policies, unless its own options say otherwise",
-        "0.2.0 needs the settings and policies as options, and refuses --locked and invitations. Before you go back to it, \
-         change each node's command or its variables, such as WEAVE_LOCKED and WEAVE_TOKEN",
     ]);
 
     let rollout = wait_for_nodes(agent, &status, Goal::Applied, APPLY_TIMEOUT, terminal)?;

@@ -9,7 +9,6 @@ mod checks;
 mod consequences;
 pub(super) mod invite;
 pub(super) mod lock;
-mod old_agents;
 mod outcome;
 mod restore;
 pub(super) mod revoke;
@@ -18,7 +17,6 @@ mod rollout;
 
 pub(super) use checks::{admin_status, ensure_standalone, locked_status};
 pub(super) use consequences::consequences;
-pub(super) use old_agents::refuse_old_agents;
 pub(super) use outcome::{
     AffectedContainer, Change, Details, Outcome, PolicyWithoutContainers, RemovedObjects,
     UnselectedContainer, report,

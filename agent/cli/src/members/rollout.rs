@@ -16,7 +16,6 @@ use weave_status::applied::Applied;
 use weave_status::peers::{member_names, reachable_peers, unique_labels};
 
 use self::progress::{NodeProgress, NodeState};
-use super::old_agents::is_about_other_nodes;
 use crate::client::{AgentClient, ClientError};
 use crate::error::{CommandError, CommandResult};
 use crate::terminal::Terminal;
@@ -121,11 +120,7 @@ impl Tracker {
             // Such a node needs `weave admin trust`, unless the operator has run that a moment ago.
             let needs_operator = has_other_key && self.start.elapsed() >= GOSSIP_TIMEOUT;
 
-            let mut state = node_state(answer, &self.version, self.goal);
-            // An old agent also reports a failure for an unknown setting that asks nothing of it.
-            if matches!(&state, NodeState::Failed(reason) if is_about_other_nodes(reason, peer)) {
-                state = NodeState::Done;
-            }
+            let state = node_state(answer, &self.version, self.goal);
             if matches!(state, NodeState::Pending(_)) && !needs_operator {
                 self.waiting.insert(peer);
             }

@@ -19,7 +19,7 @@ fn table_is_the_one_in_the_manual() {
         version: version.to_owned(),
         problems: status.problems.clone(),
     };
-    let health = [(peer(1), answer("0.6.0")), (peer(2), answer("0.5.0"))].into();
+    let health = [(peer(1), answer("0.7.0")), (peer(2), answer("0.6.0"))].into();
 
     let printed = table(&list_nodes(&status, &health), 11_000).to_string();
     let page = include_str!("../../../../docs/reference/cli.md");

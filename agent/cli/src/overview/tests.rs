@@ -13,7 +13,7 @@ fn render(status: &Status, screen: Screen, now: u64) -> String {
 fn only_new_problems_of_other_nodes_change_the_verdict() {
     let mut status = sample();
     let with_other_node = |status: &Status| {
-        let other = NodeHealth::Answered { version: "0.5.0".to_owned(), problems: sample().problems };
+        let other = NodeHealth::Answered { version: "0.6.0".to_owned(), problems: sample().problems };
         let others = OtherNodes { health: [(peer(2), other)].into(), gap: None };
         super::render(status.clone(), others, PLAIN, 0)
     };

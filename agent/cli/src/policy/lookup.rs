@@ -22,9 +22,7 @@ pub(super) const NO_POLICIES: &str = "There are no network policies, so all conn
 
 /// Requests the policies, and the pods that match these names or addresses.
 pub(super) fn request_named(agent: &AgentClient, names: &[&str]) -> CommandResult<PolicyObjects> {
-    // An agent of 0.2.0 finds a name only with its namespace.
-    let spellings = names.iter().flat_map(|&name| [name.to_owned(), format!("default/{name}")]);
-    Ok(agent.policies(PodSelection::Named(spellings.collect()))?)
+    Ok(agent.policies(PodSelection::Named(names.iter().map(|&name| name.to_owned()).collect()))?)
 }
 
 /// How a question to the policies refers to one end of a connection.

@@ -86,9 +86,9 @@ fn lock_admits_exactly_the_peers_that_it_shows() {
 }
 
 #[test]
-fn lock_names_the_agents_that_need_an_update() {
+fn lock_names_the_agents_that_keep_no_member_list() {
     let node = unlocked_node(|preview| preview.peers[1..].iter_mut().for_each(|peer| peer.supported = false));
-    check(&node, "lock --yes", Exit::Failed, &["0.2.0 or older: node2, node3. "]);
+    check(&node, "lock --yes", Exit::Failed, &["agents of node2, node3 keep no member list"]);
     assert!(changes(&node).is_empty());
 }
 

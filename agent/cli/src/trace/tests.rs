@@ -176,10 +176,8 @@ fn failed_request_for_policies_is_an_unclear_step() {
 }
 
 #[test]
-fn old_agent_or_one_without_policies_causes_no_step() {
-    for code in [FailureCode::Invalid, FailureCode::Unsupported, FailureCode::NotReady] {
-        assert_eq!(policy_step_after(code), None);
-    }
+fn agent_without_policies_causes_no_step() {
+    assert_eq!(policy_step_after(FailureCode::NotReady), None);
 }
 
 #[test]

@@ -146,7 +146,7 @@ pub enum Sharing {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DefaultRule {
     LikeOtherValues,
-    /// The default removes the key, because an agent of 0.3.0 reports a key that it does not know.
+    /// The default removes the key.
     NeverStored,
     /// The JSON has the default if the key is not set.
     AlwaysShown,

@@ -241,7 +241,7 @@ fn firewall_fault_in_test_and_status_is_one_line() {
     weave_status::problems::ProblemTracker::new(&USUAL).update(&mut status, Vec::new(), 0);
     let mut problems = status.problems;
     problems.retain(|problem| problem.summary.contains(reason));
-    let health = NodeHealth::Answered { version: "0.4.0".to_owned(), problems };
+    let health = NodeHealth::Answered { version: "0.6.0".to_owned(), problems };
 
     let mut summary = summary(2, &[], &[]);
     summary.health.extend([(peer(1), health.clone()), (peer(2), health)]);

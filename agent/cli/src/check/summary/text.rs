@@ -115,7 +115,7 @@ impl Summary {
             writeln!(
                 f,
                 "The agents of {} could not test whether a firewall drops packets of pods: `weave status` \
-                 there says why, unless they run 0.2.0.",
+                 there says why.",
                 self.label_list(&untested)
             )?;
         }

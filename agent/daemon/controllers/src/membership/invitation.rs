@@ -68,9 +68,8 @@ impl Inviter {
         if self.is_cluster {
             words.push("--outside-cluster".to_owned());
         }
-        // The command repeats the token's options, so that the operator sees them, and an agent of 0.2.0 gets
-        // them. In a locked mesh, they would stay in the node's start script after `weave set` has changed
-        // them.
+        // The command repeats the token's options, so that the operator sees them. In a locked mesh, they
+        // would stay in the node's start script after `weave set` has changed them.
         if invitation.is_none() && !options.is_empty() {
             words.push(options.clone());
         }

@@ -43,7 +43,7 @@ pub struct MeshPolicies {
     /// `None` while the mesh has none for this node.
     policies: watch::Sender<Option<FolderPolicies>>,
     /// Keeps the last good policies. `None` if the node has a folder of policies, which uses the same file. A
-    /// later agent without policies, even of an older release, sees by this file that it must remove rules.
+    /// later agent without policies sees by this file that it must remove rules.
     saved_file: Option<DataFile>,
     is_saved: bool,
     awaited_since: Option<Instant>,

@@ -46,7 +46,7 @@ pub(super) async fn watch(
 }
 
 /// Warns of containers in the namespace `default` whose image was built by a project of Compose with policies.
-/// The operator may expect these policies to apply, as they do in version 0.2.0.
+/// The operator may expect these policies to apply to them.
 fn built_image_warning(containers: &LocalContainers, folder: &FolderPolicies) -> Option<String> {
     // A ClusterNetworkPolicy has no namespace, and can select any.
     let has_policies = |project: &str| {

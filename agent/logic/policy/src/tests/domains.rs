@@ -145,7 +145,7 @@ fn cluster_policy_has_names_only_in_accept_rules() {
 }
 
 #[test]
-fn saved_names_return_and_match_nothing_in_the_last_release() {
+fn saved_names_have_their_own_field_and_return() {
     let mut cluster = nine_pods();
     assert_eq!(annotate(&mut cluster, "example.com:443", "Egress"), []);
     let rules = "egress: [{action: Accept, to: [{domainNames: [example.org]}, {networks: [192.0.2.0/24]}]}]";
@@ -153,14 +153,11 @@ fn saved_names_return_and_match_nothing_in_the_last_release() {
     let saved = serde_json::to_string(&crate::Snapshot::from(&cluster)).unwrap();
     assert_eq!(serde_json::from_str::<ClusterState>(&saved).unwrap(), cluster);
 
-    // Version 0.1.0 does not know the peer `Domain`, and skips the field `domains`.
     assert!(!saved.contains("\"Domain\""), "{saved}");
-    let old: ClusterState = serde_json::from_str(&saved.replace("\"domains\"", "\"skipped\"")).unwrap();
+    assert!(saved.contains(r#""domains":["example.org"]"#), "{saved}");
     for host in ["example.com", "example.org"] {
         assert!(decision(&cluster, host, Protocol::Tcp, 443).starts_with("allowed by"), "{host}");
-        assert!(decision(&old, host, Protocol::Tcp, 443).starts_with("denied"), "{host}");
     }
-    assert!(super::cluster::is_allowed(&old, "x/a 192.0.2.9 TCP 443"));
 }
 
 #[test]

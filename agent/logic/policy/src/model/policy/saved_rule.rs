@@ -1,8 +1,7 @@
 //! The form in which a rule is serialised.
 //!
-//! Version 0.1.0 refuses the whole file of saved policies if a rule has an unknown kind of peer, but it skips
-//! an unknown field. So domain names have a field of their own. After going back to that version, they match
-//! nothing, and all other rules apply.
+//! Domain names have a field of their own. The form must stay, because saved policies have it, and because peers
+//! compare their policies by a hash of this JSON.
 
 use serde::{Deserialize, Serialize};
 
