@@ -27,7 +27,6 @@ use super::backend::{Backend, ResetItem};
 use super::docker::DockerArgs;
 use super::error::{CommandError, CommandResult, Exit};
 use super::netavark::NetavarkArgs;
-use super::portmap;
 use super::terminal::Terminal;
 
 pub(super) const DEFAULT_BIN_DIR: &str = "/opt/cni/bin";
@@ -176,12 +175,6 @@ fn install_plugins(args: &SetupCniArgs, names: &'static Names, terminal: &mut Te
     for path in programs(names, bin_dir) {
         writeln!(terminal.out, "installed {}", path.display())?;
     }
-    for ResetItem { what, outcome } in portmap::remove_if_unused(names, bin_dir, &args.dirs.conf_dir) {
-        match outcome {
-            Ok(_) => writeln!(terminal.out, "removed {what}, which is no longer used")?,
-            Err(error) => writeln!(terminal.err, "note: cannot remove {what}: {error}")?,
-        }
-    }
     Ok(())
 }
 
@@ -253,16 +246,13 @@ pub(super) fn remove(names: &Names, dirs: &CniDirs, netavark: &NetavarkArgs) -> 
         items.push(ResetItem::remove_file(&network));
     }
 
-    // Another network may rely on our `loopback` and `portmap`, which need no agent. Cilium installs its own
+    // Another network may rely on our `loopback`, which needs no agent. Cilium installs its own
     // only where there is none.
     let has_other_network =
         conflist::networks(&dirs.conf_dir).iter().any(|path| !conflist::uses_shim(names, path));
     let kept = if has_other_network { conflist::own_loopback(names, &dirs.bin_dir) } else { None };
     for path in programs(names, &dirs.bin_dir).into_iter().rev().filter(|path| Some(path) != kept.as_ref()) {
         items.push(ResetItem::remove_file(&path));
-    }
-    if !has_other_network {
-        items.extend(portmap::remove(&dirs.bin_dir));
     }
     items
 }

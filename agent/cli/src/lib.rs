@@ -41,7 +41,6 @@ mod overview;
 mod peers;
 mod policy;
 mod policy_references;
-mod portmap;
 mod prime;
 mod ps;
 mod report;

@@ -10,9 +10,9 @@ use crate::agent::{expect_done, now, request};
 use crate::conf::Conf;
 use crate::env::Environment;
 use crate::netns::{NetnsError, PodNetns};
+use crate::pending_del;
 use crate::prev_result::host_interface;
 use crate::result::CniResult;
-use crate::{host_ports, pending_del};
 
 /// Removes the pod's veth pair and the agent's attachment, then releases the address of another IPAM plugin.
 /// An error of one step does not prevent the other.
@@ -21,7 +21,6 @@ pub(super) fn del(environment: &Environment, conf: &Conf, input: &[u8]) -> Resul
     // This fails before anything is removed, because a DEL for the node's own namespace is a mistake.
     let netns = pod_to_delete(&environment.netns)?;
     let detached = detach(conf, call, netns.as_ref());
-    host_ports::unmap_with_bundled_plugin(environment, conf, input);
     let released = forward(environment, conf, input);
     first_error(detached, released)
 }

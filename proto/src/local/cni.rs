@@ -38,10 +38,6 @@ pub const DATA_DIR: &str = "/var/lib/weave";
 /// The folder of pending DELs in the data directory.
 pub const PENDING_DELS: &str = "cni/del";
 
-/// The directory next to the shim in which the image of 0.5.0 installed the standard plugin `portmap`, on a node
-/// that had none.
-pub const PORTMAP_BUNDLE: &str = "weave-portmap";
-
 /// The longest request or answer in bytes. A GC request with a thousand attachments takes about a tenth.
 pub const MAX_LINE: usize = 1 << 20;
 

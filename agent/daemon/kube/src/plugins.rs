@@ -4,7 +4,7 @@
 //! installed. So the agent records for each pod whether the network configuration had the plugin in time. The
 //! record is a file in the run directory, because it must outlast the agent.
 //!
-//! The agent stands in for `portmap`, so only a pod that started under an older release can lack its host ports.
+//! The agent stands in for `portmap`, so that only concerns `bandwidth`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -163,31 +163,23 @@ fn warning(
 pub(super) fn needed_plugins(pod: &Pod) -> Vec<StandardPlugin> {
     let Some(spec) = &pod.spec else { return Vec::new() };
     let is_finished = pod.status.as_ref().is_some_and(PodStatus::is_finished);
-    // A pod in the host's network needs no plugin, although the API server gives each of its ports a
-    // hostPort.
-    if is_finished || spec.host_network == Some(true) {
-        return Vec::new();
+    let is_limited = BANDWIDTH_ANNOTATIONS.iter().any(|key| pod.annotations().contains_key(*key));
+    if is_limited && !is_finished && spec.host_network != Some(true) {
+        vec![StandardPlugin::Bandwidth]
+    } else {
+        Vec::new()
     }
-    let mut needed = Vec::new();
-    let mut ports = spec.containers.iter().flat_map(|container| container.ports.iter().flatten());
-    if ports.any(|port| port.host_port.unwrap_or(0) > 0) {
-        needed.push(StandardPlugin::Portmap);
-    }
-    if BANDWIDTH_ANNOTATIONS.iter().any(|key| pod.annotations().contains_key(*key)) {
-        needed.push(StandardPlugin::Bandwidth);
-    }
-    needed
 }
 
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
 
-    use super::StandardPlugin::{Bandwidth, Portmap};
+    use super::StandardPlugin::Bandwidth;
     use super::*;
 
-    fn needed(annotations: &Value, host_port: u16, host_network: bool, phase: &str) -> Vec<StandardPlugin> {
-        let ports = json!([{ "containerPort": 80, "hostPort": host_port }]);
+    fn needed(annotations: &Value, host_network: bool, phase: &str) -> Vec<StandardPlugin> {
+        let ports = json!([{ "containerPort": 80, "hostPort": 80 }]);
         let pod = json!({
             "metadata": { "annotations": annotations },
             "spec": { "hostNetwork": host_network, "containers": [{ "name": "web", "ports": ports }] },
@@ -202,13 +194,11 @@ mod tests {
 
     #[test]
     fn only_unfinished_pods_with_an_own_network_need_plugins() {
-        let none = json!({});
-        assert_eq!(needed(&none, 80, false, "Running"), [Portmap]);
-        assert_eq!(needed(&none, 0, false, "Running"), []);
-        assert_eq!(needed(&none, 80, true, "Running"), []);
-        assert_eq!(needed(&none, 80, false, "Failed"), []);
         let limit = json!({ "kubernetes.io/egress-bandwidth": "1M" });
-        assert_eq!(needed(&limit, 0, false, "Pending"), [Bandwidth]);
+        assert_eq!(needed(&limit, false, "Pending"), [Bandwidth]);
+        assert_eq!(needed(&json!({}), false, "Running"), []);
+        assert_eq!(needed(&limit, true, "Running"), []);
+        assert_eq!(needed(&limit, false, "Failed"), []);
     }
 
     #[test]

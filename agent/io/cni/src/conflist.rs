@@ -10,7 +10,6 @@
 //! Both files are replaced by renaming a temporary file within the directory. A running program cannot be
 //! overwritten, and containerd does not notice a file that is moved in from another directory.
 
-mod bundled_portmap;
 mod networks;
 mod plugins;
 mod shim;
@@ -27,7 +26,6 @@ use weave_proto::Names;
 use weave_proto::local::cni::{DATA_DIR, RUN_DIR};
 
 use super::Paths;
-pub use bundled_portmap::portmap_launcher;
 pub use networks::{EARLY_FILE, FILE, PreferredNetwork, networks, path, preferred_network, uses_shim};
 use networks::{plugins_of, read};
 use plugins::installed_plugins;
@@ -210,7 +208,7 @@ impl KubeletConflist {
     }
 }
 
-/// Returns a configuration as releases up to 0.5.0 wrote it.
+/// Returns a configuration as releases up to 0.5.0 have stored it.
 fn without_shim_capabilities(mut network: Value) -> Value {
     if let Some(shim) = network.pointer_mut("/plugins/0").and_then(Value::as_object_mut) {
         shim.remove("capabilities");

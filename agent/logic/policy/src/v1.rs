@@ -55,7 +55,6 @@ pub struct ContainerPort {
     pub protocol: Option<String>,
     #[serde(default, deserialize_with = "or_default")]
     pub container_port: i32,
-    pub host_port: Option<i32>,
 }
 
 #[derive(Debug, Clone, PartialEq, Deserialize)]

@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use super::bundled_portmap::portmap_launcher;
 use super::versions::{NEWEST_VERSION, query_versions};
 
 /// The standard plugin that containerd calls for each pod. weave's own plugin can stand in for it.
@@ -109,10 +108,7 @@ pub fn broken_links(bin_dir: &Path) -> impl Iterator<Item = String> {
 }
 
 pub(super) fn installed_plugins(bin_dir: &Path) -> impl Iterator<Item = StandardPlugin> {
-    StandardPlugin::ALL.into_iter().filter(|&plugin| {
-        let is_bundled = plugin == StandardPlugin::Portmap && portmap_launcher(bin_dir).is_some();
-        is_installed(bin_dir, plugin.name()) && !is_bundled
-    })
+    StandardPlugin::ALL.into_iter().filter(|plugin| is_installed(bin_dir, plugin.name()))
 }
 
 /// Returns the standard plugins that are not installed, if pods cannot do something without them.

@@ -90,9 +90,6 @@ fn shim_gets_the_host_ports_unless_the_node_has_its_own_portmap() {
         mappers.filter_map(type_of).collect::<Vec<_>>().join(" ")
     };
     assert_eq!(mapper(), "weave-net");
-    std::fs::create_dir(dir.path().join("weave-portmap")).unwrap();
-    std::fs::write(dir.path().join("portmap"), "the launcher of weave-portmap").unwrap();
-    assert_eq!(mapper(), "weave-net");
     std::fs::write(dir.path().join("portmap"), "the node's own").unwrap();
     assert_eq!(mapper(), "portmap");
 }
