@@ -34,12 +34,12 @@
   {{- if $encrypted }}true{{ end }}
 {{- end }}
 
-{{- /* Prints "true" if an old pod runs until its successor works. Agents before 0.4.0 cannot start next to another. */}}
+{{- /* Prints "true" if an old pod runs until its successor works. */}}
 {{- define "weave.handsOver" }}
   {{- $env := .Values.env | default dict }}
   {{- $hasTunnels := or (int .Values.tcpPort) (pick $env "WEAVE_ENCRYPT" "WEAVE_NO_FASTDP" "WEAVE_TCP_PORT") (regexMatch "--(encrypt|methods|no-fastdp)" (toString $env.EXTRA_ARGS)) }}
   {{- $isNeeded := or $hasTunnels (include "weave.encrypts" .) (include "weave.encrypted" .) }}
-  {{- $isPossible := and (semverCompare ">=1.22-0" .Capabilities.KubeVersion.Version) (not (regexMatch `^0\.[123]\.0` (toString .Values.image.tag))) }}
+  {{- $isPossible := semverCompare ">=1.22-0" .Capabilities.KubeVersion.Version }}
   {{- if kindIs "bool" .Values.handover | ternary .Values.handover (and $isNeeded $isPossible) }}true{{ end }}
 {{- end }}
 

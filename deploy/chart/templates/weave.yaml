@@ -5,16 +5,10 @@
 {{- if and (eq .Values.migrateFrom "weave-net") (eq (.Values.ipallocRange | default "10.32.0.0/12") "10.32.0.0/12") -}}
 {{- fail "Weave Net has the range 10.32.0.0/12: set ipallocRange to another one, such as 10.48.0.0/12" -}}
 {{- end -}}
-{{- $range := .Values.ipallocRange -}}
 {{- if .Release.IsUpgrade -}}
 {{- $old := include "weave.clusterRange" $name -}}
 {{- $new := include "weave.range" (merge (dict) (.Values.env | default dict) (dict "IPALLOC_RANGE" .Values.ipallocRange)) -}}
-{{- /* Agents before 0.5.0 do not find the range of their mesh themselves. */ -}}
-{{- $needsRange := regexMatch `^v?0\.[1-4]\.` (toString .Values.image.tag) -}}
-{{- if and (not $new) $needsRange -}}
-{{- $range = $old -}}
-{{- end -}}
-{{- if and (not $old) (or $new $needsRange) (include "weave.hasLostRange" $name) -}}
+{{- if and (not $old) $new (include "weave.hasLostRange" $name) -}}
 {{- fail (cat
   "the ConfigMap weave-net-universe is missing, so the chart cannot check the pod CIDR."
   "Run `kubectl -n kube-system create configmap weave-net-universe`, wait until the agents have filled it, and upgrade again") -}}
@@ -289,9 +283,9 @@ spec:
                 fieldRef:
                   fieldPath: spec.nodeName
             # The pod CIDR of a new mesh. The default is the cluster's, or 10.32.0.0/12 if the cluster names none.
-            {{- if $range }}
+            {{- if .Values.ipallocRange }}
             - name: IPALLOC_RANGE
-              value: {{ $range }}
+              value: {{ .Values.ipallocRange }}
             {{- else }}
             # - name: IPALLOC_RANGE
             #   value: 10.32.0.0/12

@@ -265,12 +265,9 @@ fn upgrade_that_changes_a_range_in_use_is_refused() {
         let filled = json!({"data": {"universe": split.to_string()}, "immutable": true}).to_string();
         kubectl.run(&["-n", "kube-system", "patch", "configmap/weave-net-universe", "-p", &filled])?;
         check_refused(upgrade("ipallocRange=10.32.0.0/12"), REFUSAL)?;
-        for (settings, needs_variable) in [("multicast=true", false), ("image.tag=0.4.0", true)] {
-            upgrade(settings)?;
-            let agents = kubectl.get(&["-n", "kube-system", "daemonset/weave-net"])?["spec"].to_string();
-            let variable = if needs_variable { "10.42.0.0/16" } else { "IPALLOC_RANGE" };
-            ensure!(agents.contains(variable) == needs_variable, "{settings}: {agents}");
-        }
+        upgrade("multicast=true")?;
+        let agents = kubectl.get(&["-n", "kube-system", "daemonset/weave-net"])?["spec"].to_string();
+        ensure!(!agents.contains("IPALLOC_RANGE"), "{agents}");
         check_refused(upgrade("ipallocRange=10.42.0.0/16,env.IPALLOC_RANGE=10.32.0.0/12"), REFUSAL)?;
         upgrade("env.EXTRA_ARGS=--ipalloc-range 10.42.0.0/16")?;
 
@@ -292,9 +289,7 @@ fn upgrade_that_changes_a_range_in_use_is_refused() {
         kubectl.run(&["-n", "kube-system", "delete", "configmap/weave-net-universe"])?;
         let ready = r#"--patch={"status": {"numberReady": 2}}"#;
         kubectl.run(&["-n", "kube-system", "patch", "daemonset/weave-net", "--subresource=status", ready])?;
-        for settings in ["ipallocRange=10.32.0.0/12", "image.tag=0.4.0"] {
-            check_refused(upgrade(settings), "cannot check the pod CIDR")?;
-        }
+        check_refused(upgrade("ipallocRange=10.32.0.0/12"), "cannot check the pod CIDR")?;
         upgrade("multicast=true")?;
 
         // The refusal's advice also works for a release whose own values have the range.
