@@ -40,10 +40,8 @@ fn first_component(path: &str) -> &str {
 pub fn remove_temporary_files(data_dir: &Path) -> io::Result<()> {
     let mut result = remove_files_with_prefix(data_dir, weave_files::TEMPORARY_PREFIX);
     for kind in ALL {
-        // Releases up to 0.2.0 use a prefix that other programs use, too. It is safe to match only in weave's
-        // own folders.
         if let Some(folder) = kind.at(data_dir).own_folder() {
-            let removed = remove_files_with_prefix(folder, ".");
+            let removed = remove_files_with_prefix(folder, weave_files::TEMPORARY_PREFIX);
             result = result.and(removed);
         }
     }

@@ -75,7 +75,7 @@ fn cleaning_continues_after_an_error() {
     fs::create_dir(dir.path().join(format!("{}folder", weave_files::TEMPORARY_PREFIX))).unwrap();
     let log = FLOW_LOG.at(dir.path());
     log.write("").unwrap();
-    let temporary = log.path().with_file_name(".tmp123456");
+    let temporary = log.path().with_file_name(format!("{}123456", weave_files::TEMPORARY_PREFIX));
     fs::write(&temporary, "").unwrap();
 
     assert!(remove_temporary_files(dir.path()).is_err());
