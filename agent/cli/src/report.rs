@@ -56,7 +56,7 @@ pub(super) struct ReportArgs {
 }
 
 pub(super) const LONG_ABOUT: &str = "\
-Print the agent's whole state as one JSON document. Later versions add fields, but never rename or remove them. \
+Print the agent's whole state as one JSON document. The changelog announces each field that a later version renames or removes. \
 --format selects one value by its JSON pointer (RFC 6901).";
 
 pub(super) const EXAMPLES: &str = "\

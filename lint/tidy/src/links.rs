@@ -15,9 +15,7 @@ type Files = BTreeMap<String, String>;
 const INDEX: &str = "docs/README.md";
 const ROOT_PAGES: [&str; 5] =
     ["ARCHITECTURE.md", "CHANGELOG.md", "CONTRIBUTING.md", "README.md", "SECURITY.md"];
-/// Pages that only point to another one, because messages or alerts of released agents name them. The index omits them.
-const MOVED_PAGES: [&str; 3] = ["docs/metrics.md", "docs/migrating-from-weave-net.md", "docs/recover.md"];
-/// Lists what the releases have printed. It is checked like any other file that mentions pages.
+/// Lists the pages that the last release names. It is checked like any other file that mentions pages.
 const RELEASED_LINKS: &str = "tests/releases/links.txt";
 
 /// Returns one line for each broken reference in the repository.
@@ -60,7 +58,6 @@ fn violations(files: &Files) -> Vec<String> {
             if path.starts_with("docs/")
                 && !path.starts_with("docs/adr/")
                 && path != INDEX
-                && !MOVED_PAGES.contains(&path.as_str())
                 && !listed.contains(path)
             {
                 found.push(format!("{INDEX} does not list {path}"));

@@ -9,6 +9,7 @@ use std::process::Command;
 use serde_json::Value;
 
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../releases");
+const CHANGELOG: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../CHANGELOG.md");
 
 /// Returns the folder of each release.
 pub fn folders() -> Vec<PathBuf> {
@@ -16,7 +17,8 @@ pub fn folders() -> Vec<PathBuf> {
     entries.filter(|path| path.is_dir()).collect()
 }
 
-/// Fails if a release offered a name of this kind that is not among today's `names`.
+/// Fails if the last release offered a name of this kind that is not among today's `names`, unless the changelog lists
+/// its removal with an upgrade step.
 ///
 /// With `WEAVE_RECORD_RELEASE=VERSION`, first adds the names to the list of that release.
 pub fn assert_kept(kind: &str, names: impl IntoIterator<Item = String>) {
@@ -27,13 +29,34 @@ pub fn assert_kept(kind: &str, names: impl IntoIterator<Item = String>) {
         let mut list = fs::OpenOptions::new().create(true).append(true).open(list).unwrap();
         list.write_all(text.as_bytes()).unwrap();
     }
-    let read = |folder: &PathBuf| fs::read_to_string(folder.join("names.txt")).unwrap();
-    let lists: Vec<_> = folders().iter().map(read).collect();
-    let is_of_kind = |line: &&str| line.split_once(": ").unwrap().0 == kind;
-    let offered: BTreeSet<_> = lists.iter().flat_map(|list| list.lines()).filter(is_of_kind).collect();
-    assert!(!offered.is_empty(), "no release lists a name of the kind {kind:?}");
-    let lost: Vec<_> = offered.into_iter().filter(|line| !today.contains(*line)).collect();
-    assert!(lost.is_empty(), "a release offered these names, so they must stay: {lost:#?}");
+    let lists = folders().into_iter().map(|folder| folder.join("names.txt")).filter(|list| list.exists());
+    let offered: String = lists.map(|list| fs::read_to_string(list).unwrap()).collect();
+    let of_kind = Vec::from_iter(offered.lines().filter(|line| line.split_once(": ").unwrap().0 == kind));
+    assert!(!of_kind.is_empty(), "the last release lists no name of the kind {kind:?}");
+    let lost = lost_names(&of_kind, &today, &fs::read_to_string(CHANGELOG).unwrap());
+    assert!(
+        lost.is_empty(),
+        "the last release offered these names: keep them, or list them below \"Removed\" in CHANGELOG.md, each with its \
+         upgrade step: {lost:#?}"
+    );
+}
+
+/// Returns the `offered` names that are gone, although the changelog's newest version does not announce that.
+///
+/// The announcement is a row in the table below the heading "Removed". Its first cell has the names as code, and its
+/// second cell the upgrade step.
+fn lost_names<'a>(offered: &[&'a str], today: &BTreeSet<String>, changelog: &str) -> Vec<&'a str> {
+    let newest = changelog.split("\n## ").nth(1).unwrap_or_default();
+    let section = newest.split("\n### ").find(|section| section.starts_with("Removed\n")).unwrap_or_default();
+    let mut announced = BTreeSet::new();
+    for row in section.lines() {
+        if let ["", names, step, ""] = Vec::from_iter(row.split('|').map(str::trim))[..]
+            && !step.is_empty()
+        {
+            announced.extend(names.split('`').skip(1).step_by(2));
+        }
+    }
+    offered.iter().copied().filter(|name| !today.contains(*name) && !announced.contains(name)).collect()
 }
 
 /// Returns the paths of all fields of a document, such as `.peers[].name`. A key that is a peer's name becomes `*`.
@@ -84,5 +107,44 @@ pub fn assert_contains(found: &Value, stored: &Value) {
             found.iter().zip(stored).for_each(|(found, stored)| assert_contains(found, stored));
         }
         _ => assert_eq!(found, stored),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removal_needs_a_row_with_a_step_in_the_newest_version() {
+        let changelog = "# Changelog
+
+## 2.0.0
+
+### Added
+
+| `command: added` | Use it. |
+
+### Removed
+
+A sentence about `command: mentioned`.
+
+| name | upgrade step |
+|---|---|
+| `command: one`, `command: two` | Use `command: successor`. |
+| `command: unexplained` | |
+
+## 1.0.0
+
+### Removed
+
+| `command: earlier` | Use another. |
+";
+        let gone = ["one", "two", "added", "mentioned", "successor", "unexplained", "earlier", "on"];
+        let gone = gone.map(|name| format!("command: {name}"));
+        let offered = Vec::from_iter(gone.iter().map(String::as_str).chain(["command: kept"]));
+
+        let lost = lost_names(&offered, &["command: kept".to_owned()].into(), changelog);
+
+        assert_eq!(lost, gone[2..]);
     }
 }

@@ -1,4 +1,4 @@
-//! Checks that the commands, options, exit statuses, JSON fields and chart values of all releases still exist.
+//! Checks that the commands, options, exit statuses, JSON fields and chart values of the last release still exist.
 
 use std::collections::BTreeMap;
 
