@@ -49,10 +49,6 @@ pub(super) struct ReportArgs {
     /// control connections or traffic
     #[arg(long, requires = "bundle", conflicts_with = "node")]
     pub all: bool,
-
-    /// Accepted because other commands have it: this one always prints JSON
-    #[arg(long, hide = true)]
-    pub json: bool,
 }
 
 pub(super) const LONG_ABOUT: &str = "\

@@ -21,7 +21,6 @@ pub enum LogLevel {
     /// Failures
     Error,
     /// What the operator should check
-    #[value(alias = "warn")]
     Warning,
     /// Changes of state
     Info,

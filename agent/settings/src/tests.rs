@@ -43,7 +43,7 @@ fn default_settings_are_those_of_weave_net() {
 fn every_flag_sets_its_setting() {
     let args = "--secret-file /s --nickname n --machine-id m --host 10.0.0.1 --port 7000 --resume --no-discovery \
                  --conn-limit 0 --ipalloc-range 10.128.0.0/16 --ipalloc-init consensus=3 --mtu 1400 \
-                 --no-masq-local --forward-accept never --http-addr off --metrics-addr :9 --log-level warn \
+                 --no-masq-local --forward-accept never --http-addr off --metrics-addr :9 --log-level warning \
                  --log-format json --data-dir /d 10.0.0.2 node3:7001";
     let settings = parse(&args.split_whitespace().collect::<Vec<_>>()).unwrap();
     assert_eq!(settings.identity.secret_file.as_deref(), Some(Path::new("/s")));

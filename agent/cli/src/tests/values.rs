@@ -77,8 +77,8 @@ fn lists_may_have_blanks_and_choices_capitals() {
         settings_of(&["--methods=quic,sleeve", "--port=7000", "--reclaim-after=3600", "--dns-ttl=60"]),
     );
     assert_eq!(
-        settings_of(&["--trusted-subnets=10.0.0.0/8, fd00::/8", "--methods=QUIC", "--log-level=WARN"]),
-        settings_of(&["--trusted-subnets=10.0.0.0/8,fd00::/8", "--methods=quic", "--log-level=warn"]),
+        settings_of(&["--trusted-subnets=10.0.0.0/8, fd00::/8", "--methods=QUIC", "--log-level=WARNING"]),
+        settings_of(&["--trusted-subnets=10.0.0.0/8,fd00::/8", "--methods=quic", "--log-level=warning"]),
     );
     let words = ["weave", "launch", "--kubernetes"].map(OsString::from).to_vec();
     let words = args::with_extra(&words, "\u{feff}--encrypt\r\n--resume\r\n").unwrap();
