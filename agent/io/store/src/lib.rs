@@ -12,7 +12,7 @@
 //! |---|---|---|---|
 //! | `meta` | `schema` | number | the layout, see [`migrations`] |
 //! | `identity` | `self` | seed, uid, machine | this peer's key, and how often it has started |
-//! | `identity` | `trust` | | fingerprints of the accepted secrets, and the peers that may have none of them. 0.2.0 ignores this row |
+//! | `identity` | `trust` | | fingerprints of the accepted secrets, and the peers that may have none of them |
 //! | `ipam` | `state`, `generation`, `removed` | | the ring as this peer knows it, and whether the peer was removed |
 //! | `ipam` | `outside` | host names by peer | the owners that are machines outside the cluster |
 //! | `ipam` | `unsaved` | list of ranges | the addresses of such a machine that the cluster has not saved yet |
