@@ -19,7 +19,7 @@ fn node_with_flow(status: Status, protocol: &str, port: u16) -> Node {
     let (started, last) = (unix_time() - 3 * 86_400, unix_time() - 2 * 3600);
     let table =
         json!({"ends": [end("web"), end("db")], "rows": [[0, 1, protocol, port, null, [7, started, last]]]});
-    let flows = json!({"started": started, "flows": table, "pending": 0, "now": unix_time()});
+    let flows = json!({"started": started, "flows": table, "pending": 0, "now": unix_time(), "losses": []});
     Node::serving(FakeAgent::with_policies(status, &ClusterState::default()).with_flows(flows))
 }
 
@@ -118,7 +118,7 @@ fn packed_files_keep_their_names_and_must_be_complete() {
 fn mistyped_namespace_gets_the_nearest_one() {
     let pod = weave_policy::Pod { namespace: "shop".into(), name: "web".into(), ..Default::default() };
     let cluster = ClusterState { pods: [(pod.object_name(), pod.into())].into(), ..ClusterState::default() };
-    let flows = json!({"started": unix_time(), "flows": {"ends": [], "rows": []}, "pending": 0});
+    let flows = json!({"started": unix_time(), "flows": {"ends": [], "rows": []}, "pending": 0, "now": unix_time(), "losses": []});
     let node = Node::serving(FakeAgent::with_policies(alone(), &cluster).with_flows(flows));
     let output = node.weave(&["policy", "suggest", "shpo"]);
     assert!(output.exit == Exit::Usage && output.err.ends_with("Did you mean shop?\n"), "{}", output.err);
