@@ -1,6 +1,6 @@
 //! Writes and parses bytes and MAC addresses in hexadecimal.
 
-const RADIX: u32 = 16;
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
 
 /// Returns the MAC address in the usual notation.
 pub fn mac_to_text([a, b, c, d, e, f]: [u8; 6]) -> String {
@@ -19,17 +19,26 @@ pub fn mac_from_text(text: &str) -> Option<[u8; 6]> {
 
 /// Returns two hexadecimal digits for each byte.
 pub fn bytes_to_hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+    HEXLOWER.encode(bytes)
 }
 
-/// Parses `N` bytes of two hexadecimal digits each. Unlike `u8::from_str_radix`, it refuses a sign.
+/// Parses `N` bytes of two hexadecimal digits each, in upper or lower case.
 pub fn bytes_from_hex<const N: usize>(text: &str) -> Option<[u8; N]> {
     let mut bytes = [0; N];
-    let mut digits = text.chars();
-    for byte in &mut bytes {
-        let high = digits.next()?.to_digit(RADIX)?;
-        let low = digits.next()?.to_digit(RADIX)?;
-        *byte = u8::try_from(high * RADIX + low).ok()?;
+    // The decoder panics on another length.
+    (text.len() == 2 * N && HEXLOWER_PERMISSIVE.decode_mut(text.as_bytes(), &mut bytes).is_ok())
+        .then_some(bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_exact_number_of_digits_is_parsed() {
+        assert_eq!(bytes_from_hex("0aFf"), Some([10, 255]));
+        for text in ["", "0a", "0af", "0aff0", "0aff00", "+aff", "0a f", "0aä"] {
+            assert_eq!(bytes_from_hex::<2>(text), None, "{text:?}");
+        }
     }
-    if digits.next().is_none() { Some(bytes) } else { None }
 }
