@@ -1,9 +1,12 @@
 //! Decodes the text that operators write: files in the encodings of their editors, and values with blanks
 //! around them.
 
+use std::borrow::Cow;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read};
 use std::path::Path;
+
+use encoding_rs::{Encoding, UTF_8};
 
 /// The byte order mark. Editors on Windows write it at the beginning of a file.
 pub const BOM: char = '\u{feff}';
@@ -41,9 +44,10 @@ pub fn read_bytes(source: impl Read, max_mib: usize) -> io::Result<Vec<u8>> {
 /// Decodes UTF-8, or UTF-16 with a byte order mark. The mark of UTF-8 stays in the text, because the keys
 /// that are derived from a file of secrets depend on it (`weave_peer::Secrets`). [`trim`] removes it.
 pub fn decode(bytes: Vec<u8>) -> io::Result<String> {
-    let text = match &bytes[..] {
-        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
+    let text = match Encoding::for_bom(&bytes) {
+        Some((encoding, mark_len)) if encoding != UTF_8 => encoding
+            .decode_without_bom_handling_and_without_replacement(&bytes[mark_len..])
+            .map(Cow::into_owned),
         _ => String::from_utf8(bytes).ok(),
     };
     // UTF-16 without a mark can be valid UTF-8, with a NUL next to each letter.
@@ -54,11 +58,6 @@ pub fn decode(bytes: Vec<u8>) -> io::Result<String> {
             Err(io::Error::new(ErrorKind::InvalidData, message))
         }
     }
-}
-
-fn decode_utf16(bytes: &[u8], to_unit: fn([u8; 2]) -> u16) -> Option<String> {
-    let (pairs, []) = bytes.as_chunks() else { return None };
-    char::decode_utf16(pairs.iter().copied().map(to_unit)).map(Result::ok).collect()
 }
 
 /// Returns the text as editors save it: in UTF-8, and with CRLF and a byte order mark in UTF-8 and both kinds
@@ -79,6 +78,11 @@ mod tests {
         for bytes in encodings("grün 🕸\n") {
             assert_eq!(trim(&decode(bytes).unwrap()), "grün 🕸");
         }
+    }
+
+    #[test]
+    fn only_the_mark_of_utf8_stays_in_the_text() {
+        assert_eq!(encodings("a").map(|bytes| decode(bytes).unwrap()), ["a", "\u{feff}a", "a", "a"]);
     }
 
     #[test]
