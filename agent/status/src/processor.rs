@@ -50,8 +50,8 @@ impl ProcessorTimes {
             self.throttled = throttled;
         }
         if let Ok(threads) = kernel::packet_thread_times() {
-            self.running = threads.iter().map(|thread| thread.running).sum();
-            self.waiting = threads.iter().map(|thread| thread.waiting).sum();
+            self.running = threads.iter().map(|thread| Duration::from_nanos(thread.sum_exec_runtime)).sum();
+            self.waiting = threads.iter().map(|thread| Duration::from_nanos(thread.run_delay)).sum();
         }
         self
     }

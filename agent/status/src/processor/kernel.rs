@@ -4,6 +4,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use std::{fs, io};
 
+use procfs_core::process::Schedstat;
+use procfs_core::{FromRead as _, ProcessCGroups};
 use weave_dataplane::sleeve::THREAD_PREFIX;
 
 /// The error of a read from /proc if the thread has ended since the file was opened. It has no `ErrorKind`.
@@ -11,15 +13,6 @@ const ESRCH: i32 = 3;
 const CGROUP_ROOT: &str = "/sys/fs/cgroup";
 /// The name of the hierarchy that limits CPU time in version 1 of control groups.
 const V1_HIERARCHY: &str = "cpu";
-/// The only hierarchy of version 2 has no name.
-const V2_HIERARCHY: &str = "";
-
-/// The times of one thread since its start.
-pub(super) struct ThreadTimes {
-    pub(super) running: Duration,
-    /// How long it was ready to run, but had no CPU.
-    pub(super) waiting: Duration,
-}
 
 /// Returns how long the limit of its control group has stopped the agent. Zero if the kernel does not report it.
 ///
@@ -28,6 +21,7 @@ pub(super) fn throttled_time() -> io::Result<Duration> {
     let Some(memberships) = read_if_present(Path::new("/proc/self/cgroup"))? else {
         return Ok(Duration::ZERO);
     };
+    let memberships = ProcessCGroups::from_read(memberships.as_bytes()).map_err(io::Error::other)?;
     let mut last_error = None;
     for folder in cgroup_folders(&memberships) {
         match read_throttled_time(&folder) {
@@ -46,7 +40,7 @@ fn read_throttled_time(cgroup: &Path) -> io::Result<Option<Duration>> {
 }
 
 /// Returns the times of each thread that carries packets. There are none if the kernel lacks these statistics.
-pub(super) fn packet_thread_times() -> io::Result<Vec<ThreadTimes>> {
+pub(super) fn packet_thread_times() -> io::Result<Vec<Schedstat>> {
     let mut times = Vec::new();
     for entry in fs::read_dir("/proc/self/task")? {
         let thread = entry?.path();
@@ -55,18 +49,10 @@ pub(super) fn packet_thread_times() -> io::Result<Vec<ThreadTimes>> {
             continue;
         }
         if let Some(schedstat) = read_if_present(&thread.join("schedstat"))? {
-            times.push(parse_schedstat(&schedstat)?);
+            times.push(Schedstat::from_read(schedstat.as_bytes()).map_err(io::Error::other)?);
         }
     }
     Ok(times)
-}
-
-/// Parses a thread's `schedstat`, which begins with the nanoseconds of running and of waiting.
-fn parse_schedstat(schedstat: &str) -> io::Result<ThreadTimes> {
-    let fields: Vec<_> = schedstat.split_whitespace().collect();
-    let [running, waiting, ..] = fields[..] else { return Err(io::ErrorKind::UnexpectedEof.into()) };
-    let parse = |field: &str| field.parse().map(Duration::from_nanos).map_err(io::Error::other);
-    Ok(ThreadTimes { running: parse(running)?, waiting: parse(waiting)? })
 }
 
 /// Returns the text of a file of the kernel. `None` if the kernel lacks the file, or its thread has ended.
@@ -80,30 +66,15 @@ fn read_if_present(path: &Path) -> io::Result<Option<String>> {
     }
 }
 
-/// Returns the folders that can be the agent's control group for processors, given the text of
-/// /proc/self/cgroup.
-fn cgroup_folders(memberships: &str) -> Vec<PathBuf> {
-    for controller in [V1_HIERARCHY, V2_HIERARCHY] {
-        if let Some(group) = group_of(memberships, controller) {
-            let hierarchy = Path::new(CGROUP_ROOT).join(controller);
-            // A container can have its own group mounted in the place of the hierarchy.
-            return vec![hierarchy.join(group), hierarchy];
-        }
-    }
-    Vec::new()
-}
-
-/// Returns the group for one controller, from lines of the form `ID:CONTROLLERS:/GROUP`.
-fn group_of<'a>(memberships: &'a str, controller: &str) -> Option<&'a str> {
-    for line in memberships.lines() {
-        if let Some((_, rest)) = line.split_once(':')
-            && let Some((controllers, group)) = rest.split_once(":/")
-            && controllers.split(',').any(|name| name == controller)
-        {
-            return Some(group);
-        }
-    }
-    None
+/// Returns the folders that can be the agent's control group for processors.
+fn cgroup_folders(ProcessCGroups(groups): &ProcessCGroups) -> Vec<PathBuf> {
+    let v1 = groups.iter().find(|group| group.controllers.iter().any(|name| name == V1_HIERARCHY));
+    // The only hierarchy of version 2 has no name.
+    let v2 = groups.iter().find(|group| group.controllers.is_empty());
+    let Some(group) = v1.or(v2) else { return Vec::new() };
+    let hierarchy = Path::new(CGROUP_ROOT).join(if v1.is_some() { V1_HIERARCHY } else { "" });
+    // A container can have its own group mounted in the place of the hierarchy.
+    vec![hierarchy.join(group.pathname.trim_start_matches('/')), hierarchy]
 }
 
 /// Reads the text of `cpu.stat`, in version 1 or 2 of control groups.
@@ -120,18 +91,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn schedstat_must_begin_with_two_numbers() {
-        let times = parse_schedstat("5 7 1\n").unwrap();
-        assert_eq!([times.running, times.waiting], [5, 7].map(Duration::from_nanos));
-        assert!(parse_schedstat("x 7 1\n").is_err());
-        assert!(parse_schedstat("5\n").is_err());
-    }
-
-    #[test]
     fn both_versions_of_control_groups_are_read() {
-        let folders = cgroup_folders("3:cpuset:/other\n2:cpu,cpuacct:/pods/a:b\n0::/unused\n");
+        let folders_of = |text: &str| cgroup_folders(&ProcessCGroups::from_read(text.as_bytes()).unwrap());
+        let folders = folders_of("3:cpuset:/other\n2:cpu,cpuacct:/pods/a:b\n0::/unused\n");
         assert_eq!(folders, ["/sys/fs/cgroup/cpu/pods/a:b", "/sys/fs/cgroup/cpu"].map(PathBuf::from));
-        let folders = cgroup_folders("0::/system.slice/weave.service\n");
+        let folders = folders_of("0::/system.slice/weave.service\n");
         assert_eq!(folders[0], Path::new("/sys/fs/cgroup/system.slice/weave.service"));
         for stat in ["nr_throttled 7\nthrottled_time 2000000\n", "usage_usec 9\nthrottled_usec 2000\n"] {
             assert_eq!(parse_throttled_time(stat), Some(Duration::from_millis(2)));
