@@ -12,10 +12,12 @@ use std::os::fd::AsFd;
 
 use clap::builder::styling::{AnsiColor, Style};
 use rustix::termios::tcgetwinsize;
+use textwrap::Options;
+use textwrap::core::display_width;
 use weave_proto::local::status::Severity;
 use weave_status::render::{Table, clean};
 
-use self::wrapping::{indentation, length, statements, words, wrap};
+use self::wrapping::{indentation, statements, words, wrap};
 
 /// Lines are no longer than this, also in a wider window.
 const MAX_WIDTH: usize = 100;
@@ -115,10 +117,9 @@ impl Screen {
     pub(crate) fn paragraph(self, label: &str, tone: Tone, text: &str) -> String {
         let label = clean(label);
         let indent = indentation(&label).to_owned() + GAP;
-        let text = clean(text);
-        let first_width = self.width.saturating_sub(length(&label) + 1);
-        let lines = wrap(&text, first_width, self.width.saturating_sub(indent.len()));
-        format!("{} {}\n", self.paint(&label, tone), lines.join(&format!("\n{indent}")))
+        let label = self.paint(&label, tone) + " ";
+        let options = Options::new(self.width).initial_indent(&label).subsequent_indent(&indent);
+        wrap(&clean(text), options).join("\n") + "\n"
     }
 
     /// Returns a problem, with its fix on a separate line.
@@ -139,7 +140,7 @@ impl Screen {
     pub(crate) fn message(self, text: &str) -> String {
         let mut out = String::new();
         for line in text.lines().map(clean) {
-            if length(&line) <= self.width {
+            if display_width(&line) <= self.width {
                 out.extend([&line, "\n"]);
                 continue;
             }
@@ -148,8 +149,8 @@ impl Screen {
             let hanging = indent.clone() + GAP;
             let width = self.width.saturating_sub(hanging.len());
             for statement in statements(&line) {
-                for part in wrap(&statement, width, width) {
-                    out.extend([&indent, &part, "\n"]);
+                for part in wrap(&statement, width) {
+                    out.extend([&indent, &*part, "\n"]);
                     indent.clone_from(&hanging);
                 }
             }
@@ -170,15 +171,15 @@ impl Screen {
         for row in rows {
             let mut wrapped = Vec::new();
             for (cell, &width) in row.iter().zip(&widths) {
-                wrapped.push(wrap(&cell.text, width, width));
+                wrapped.push(wrap(&cell.text, width));
             }
 
             for index in 0..wrapped.iter().map(Vec::len).max().unwrap_or(1) {
                 let mut line = String::new();
                 for ((cell, parts), width) in row.iter().zip(&wrapped).zip(&widths) {
-                    let part = parts.get(index).map_or("", String::as_str);
+                    let part = parts.get(index).map_or("", AsRef::as_ref);
                     line += &self.paint(part, cell.tone);
-                    line += &" ".repeat(width.saturating_sub(length(part)));
+                    line += &" ".repeat(width.saturating_sub(display_width(part)));
                     line += GAP;
                 }
                 out.extend([line.trim_end(), "\n"]);
@@ -192,8 +193,8 @@ impl Screen {
         let mut columns = vec![Column::default(); rows.iter().map(Vec::len).max().unwrap_or(0)];
         for row in rows {
             for (cell, column) in row.iter().zip(&mut columns) {
-                let longest_word = words(&cell.text).into_iter().map(length).max().unwrap_or(0);
-                column.width = column.width.max(length(&cell.text));
+                let longest_word = words(&cell.text).map(|word| word.width).max().unwrap_or(0);
+                column.width = column.width.max(display_width(&cell.text));
                 column.min_width = column.min_width.max(longest_word);
             }
         }
@@ -233,13 +234,4 @@ pub(crate) fn lay_out_results(table: &Table, screen: Option<Screen>) -> String {
 struct Column {
     width: usize,
     min_width: usize,
-}
-
-/// Returns the number of characters in a line, without the escape sequences of its colours.
-pub(crate) fn visible_length(line: &str) -> usize {
-    // Each sequence begins with ESC, and ends with `m`.
-    let mut parts = line.split('\x1b');
-    let first = parts.next().map_or(0, length);
-    let rest: usize = parts.map(|part| length(part.split_once('m').map_or(part, |(_, text)| text))).sum();
-    first + rest
 }

@@ -19,7 +19,6 @@ use weave_os::time::{timestamp, unix_time};
 
 use super::client::ClientError;
 use super::error::{CommandError, CommandResult};
-use super::screen::visible_length;
 use super::terminal::Terminal;
 
 /// What follows the first output in a file or pipe.
@@ -115,7 +114,7 @@ fn redrawn(output: &str, window: Option<Winsize>) -> String {
     };
     let mut text = HOME.to_owned();
     for line in output.lines() {
-        let needed = visible_length(line).div_ceil(columns).max(1);
+        let needed = textwrap::core::display_width(line).div_ceil(columns).max(1);
         let Some(left) = rows.checked_sub(needed) else { break };
         rows = left;
         text.extend([line, CLEAR_LINE, "\n"]);

@@ -26,8 +26,8 @@ fn wrapped_error_has_its_fix_on_a_separate_line() {
 
 #[test]
 fn commands_are_not_wrapped() {
-    assert_eq!(wrap("run `weave status ipam` now", 10, 10), ["run", "`weave status ipam`", "now"]);
-    assert_eq!(wrap("one ` two three", 5, 5), ["one `", "two", "three"]);
+    assert_eq!(wrap("run `weave status ipam` now", 10), ["run", "`weave status ipam`", "now"]);
+    assert_eq!(wrap("one ` two three", 5), ["one `", "two", "three"]);
 }
 
 #[test]
@@ -39,11 +39,24 @@ fn wide_table_wraps_its_widest_column() {
 }
 
 #[test]
+fn wide_characters_take_two_columns() {
+    let rows = [["東京", "a"], ["paris", "b"]].map(|row| row.map(Cell::plain).to_vec());
+    assert_eq!(NARROW.table(&rows), "東京   a\nparis  b\n");
+}
+
+#[test]
+fn paragraph_continues_below_its_coloured_label() {
+    let screen = Screen { has_colours: true, ..NARROW };
+    let text = screen.paragraph("Error:", Tone::Bad, "the first line has forty columns, and no-more");
+    assert_eq!(text, "\x1b[31mError:\x1b[0m the first line has forty columns,\n  and no-more\n");
+}
+
+#[test]
 fn colours_take_no_room() {
     let rows = [vec![Cell::new("up", Tone::Good), Cell::plain("a")], vec![Cell::plain("down")]];
     let text = Screen { has_colours: true, ..NARROW }.table(&rows);
     assert_eq!(text, "\x1b[32mup\x1b[0m    a\ndown\n");
-    assert_eq!(Vec::from_iter(text.lines().map(visible_length)), [7, 4]);
+    assert_eq!(Vec::from_iter(text.lines().map(display_width)), [7, 4]);
 }
 
 #[test]

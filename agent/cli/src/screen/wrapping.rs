@@ -1,62 +1,38 @@
 //! Breaks text into words, lines and sentences.
 
-/// Returns the number of columns that a text takes, on the assumption that each character takes one.
-pub(super) fn length(text: &str) -> usize {
-    text.chars().count()
-}
+use std::borrow::Cow;
+
+use textwrap::core::Word;
+use textwrap::{Options, WordSeparator, WordSplitter};
 
 pub(super) fn indentation(line: &str) -> &str {
     line.strip_suffix(line.trim_start_matches(' ')).unwrap_or_default()
 }
 
 /// Splits a text at its spaces. A command in backticks is one word, so that the operator can copy it.
-pub(super) fn words(text: &str) -> Vec<&str> {
-    let last_backtick = text.rfind('`');
-    let mut words = Vec::new();
-    let mut start = 0;
+pub(super) fn words(text: &str) -> Box<dyn Iterator<Item = Word<'_>> + '_> {
+    let mut backticks_left = text.matches('`').count();
     let mut is_in_command = false;
-    for (index, letter) in text.char_indices() {
-        match letter {
-            '`' if is_in_command => is_in_command = false,
+    let ends_word = move |letter: char| {
+        if letter == '`' {
+            backticks_left -= 1;
             // The last backtick opens no command, because nothing would close it.
-            '`' => is_in_command = Some(index) != last_backtick,
-            ' ' if !is_in_command => {
-                words.push(&text[start..index]);
-                start = index + 1;
-            }
-            _ => {}
+            is_in_command = !is_in_command && backticks_left > 0;
         }
-    }
-    words.push(&text[start..]);
-    words.retain(|word| !word.is_empty());
-    words
+        letter == ' ' && !is_in_command
+    };
+    Box::new(text.split_inclusive(ends_word).map(Word::from))
 }
 
 /// Breaks a text into lines. A word that is longer than a line stays whole.
-pub(super) fn wrap(text: &str, first_width: usize, width: usize) -> Vec<String> {
-    if length(text) <= first_width {
-        return vec![text.to_owned()];
-    }
-
-    let mut lines = Vec::new();
-    let mut line = String::new();
-    for word in words(text) {
-        let limit = if lines.is_empty() { first_width } else { width };
-        if !line.is_empty() && length(&line) + 1 + length(word) > limit {
-            lines.push(std::mem::take(&mut line));
-        }
-        if !line.is_empty() {
-            line.push(' ');
-        }
-        line += word;
-    }
-    lines.push(line);
-    lines
+pub(super) fn wrap<'a>(text: &'a str, options: impl Into<Options<'a>>) -> Vec<Cow<'a, str>> {
+    let options = options.into().word_separator(WordSeparator::Custom(words));
+    textwrap::wrap(text, options.word_splitter(WordSplitter::NoHyphenation).break_words(false))
 }
 
 /// Splits a line into its sentences, and splits off its last clause.
 pub(super) fn statements(line: &str) -> Vec<String> {
-    let words = words(line);
+    let words = Vec::from_iter(words(line).map(|word| word.word).filter(|word| !word.is_empty()));
     let last_break = last_clause_break(&words);
 
     let mut statements = Vec::new();
