@@ -5,7 +5,6 @@
 
 use std::path::Path;
 
-use clap::builder::PossibleValue;
 use clap::{Arg, Command};
 
 use crate::error::{CommandError, CommandResult};
@@ -67,17 +66,11 @@ const COMMON_OPTIONS: [&str; 10] = [
     "log-level",
 ];
 
-/// The layout of the help of `launch`. Its options are a part of the text that follows the usage.
-const LAUNCH_TEMPLATE: &str = "{about}\n\n{usage-heading} {usage}{after-help}";
-
-/// Lists the commands in groups, and gives each option of `launch` two lines.
+/// Lists the commands in groups, and shortens the help of `launch`.
 pub(super) fn with_short_help(command: Command) -> Command {
     let help = format!("{QUICK_START}{}{HELP_FOOTER}", command_list(&command));
-    // Copy the global options first, because `launch` lists them itself.
-    let global = Vec::from_iter(command.get_arguments().cloned());
     let command = command.override_help(help).mut_args(|arg| arg.hide_short_help(true));
-    command
-        .mut_subcommands(|one| if one.get_name() == "launch" { with_launch_help(one, &global) } else { one })
+    command.mut_subcommands(|one| if one.get_name() == "launch" { with_launch_help(one) } else { one })
 }
 
 /// Returns a line per command, under the headings of [`GROUPS`].
@@ -93,82 +86,19 @@ fn command_list(command: &Command) -> String {
     text
 }
 
-fn with_launch_help(launch: Command, global: &[Arg]) -> Command {
-    let all = launch.get_arguments().chain(global);
-    let args = Vec::from_iter(all.filter(|arg| !arg.is_hide_set()));
-    let common = common_sections(&launch, &args);
-    let others = other_sections(&args);
+fn with_launch_help(launch: Command) -> Command {
     let examples = launch.get_after_long_help().cloned().unwrap_or_default();
-
-    let short = format!("{common}\n`weave launch --help` has all options, and examples.");
-    let long = format!(
-        "{common}{others}\n{examples}\n\n\
-         `man weave-launch` and docs/reference/configuration.md have the details of each option."
-    );
-    launch.help_template(LAUNCH_TEMPLATE).after_help(short).after_long_help(long)
+    launch.mut_args(summarised).after_help("`weave launch --help` has all options, and examples.").after_long_help(format!(
+        "{examples}\n\n`man weave-launch` and docs/reference/configuration.md have the details of each option."
+    ))
 }
 
-/// Describes the positional arguments and the [`COMMON_OPTIONS`].
-fn common_sections(launch: &Command, args: &[&Arg]) -> String {
-    let mut text = "Arguments:\n".to_owned();
-    text.extend(launch.get_positionals().map(summary));
-    text += "\nCommon options:\n";
-    for name in COMMON_OPTIONS {
-        if let Some(arg) = args.iter().find(|arg| arg.get_long() == Some(name)) {
-            text += &summary(arg);
-        }
-    }
-    text
-}
-
-/// Describes the other options. Their headings keep the order in which they first appear.
-fn other_sections(args: &[&Arg]) -> String {
-    let mut sections: Vec<(&str, String)> = Vec::new();
-    for arg in args {
-        if arg.get_long().is_none_or(|name| COMMON_OPTIONS.contains(&name)) {
-            continue;
-        }
-        let heading = arg.get_help_heading().unwrap_or("Options");
-        match sections.iter_mut().find(|(other, _)| *other == heading) {
-            Some((_, text)) => *text += &summary(arg),
-            None => sections.push((heading, summary(arg))),
-        }
-    }
-
-    sections.iter().map(|(heading, text)| format!("\n{heading}:\n{text}")).collect()
-}
-
-/// Returns one line with an option's form, default and variable, and one with its purpose.
-fn summary(arg: &Arg) -> String {
-    let mut line = format!("  {}", form(arg));
-    if let [default] = arg.get_default_values()
-        && arg.get_action().takes_values()
-        && !arg.is_hide_default_value_set()
-    {
-        line += &format!("  [default: {}]", default.display());
-    }
-    if let Some(variable) = arg.get_env() {
-        line += &format!("  [env: {}]", variable.display());
-    }
-    format!("{line}\n      {}\n", arg.get_help().cloned().unwrap_or_default())
-}
-
-/// Returns an option as the operator types it, such as `--accelerate auto|never`.
-fn form(arg: &Arg) -> String {
-    let name = arg.get_value_names().map(|names| names.join(" ")).unwrap_or_default();
-    let Some(long) = arg.get_long() else { return format!("{name}…") };
-    if !arg.get_action().takes_values() {
-        return format!("--{long}");
-    }
-    // Only switches require `=`, because their value is optional.
-    if arg.is_require_equals_set() {
-        return format!("--{long}[=true|false]");
-    }
-
-    let choices = arg.get_possible_values();
-    let choices =
-        Vec::from_iter(choices.iter().filter(|choice| !choice.is_hide_set()).map(PossibleValue::get_name));
-    if choices.is_empty() { format!("--{long} {name}") } else { format!("--{long} {}", choices.join("|")) }
+/// Leaves an option of `launch` only its summary, and hides it from `-h` unless it is a common one.
+fn summarised(arg: Arg) -> Arg {
+    let is_common = arg.get_long().is_none_or(|name| COMMON_OPTIONS.contains(&name));
+    let arg = arg.long_help(None).hide_short_help(!is_common);
+    // clap lists the options without a heading first.
+    if is_common { arg.help_heading(None) } else { arg }
 }
 
 /// Writes one man page per command into `dir`. The pages have no date, so that packages are reproducible.

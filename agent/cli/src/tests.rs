@@ -624,21 +624,23 @@ fn first_screen_of_help_has_every_command() {
 #[test]
 fn short_help_of_launch_has_only_the_common_options() {
     let [short, long] = ["-h", "--help"].map(|flag| weave(&FakeBackend::default(), &["launch", flag]).out);
-    assert_eq!(short.lines().filter(|line| line.starts_with("  --")).count(), 10, "{short}");
+    assert_eq!(short.lines().filter(|line| line.starts_with("      --")).count(), 10, "{short}");
     assert!(!short.contains("--machine-id") && long.contains("--machine-id") && long.contains("--run-dir"));
 }
 
 #[test]
-fn full_help_of_launch_has_two_lines_per_option() {
+fn full_help_of_launch_has_the_summary_of_each_option() {
     let help = weave(&FakeBackend::default(), &["launch", "--help"]).out;
+    let unwrapped = Vec::from_iter(help.split_whitespace()).join(" ");
     let command = command();
     let options = command.find_subcommand("launch").unwrap().get_opts().filter(|it| !it.is_hide_set());
     for option in options.filter(|it| !it.is_positional()) {
         let name = option.get_long().unwrap();
-        assert!(help.contains(&format!("\n  --{name}")), "{name}: {help}");
-        assert!(help.contains(&format!("\n      {}\n", option.get_help().unwrap())), "{name}: {help}");
+        assert!(help.contains(&format!("\n      --{name}")), "{name}: {help}");
+        assert!(unwrapped.contains(&option.get_help().unwrap().to_string()), "{name}: {help}");
     }
-    assert!(help.lines().count() <= 220, "{help}");
+    assert!(!help.contains("If a disk is cloned"), "{help}");
+    assert!(help.find("--log-level <") < help.find("--machine-id <"), "{help}");
 }
 
 #[test]

@@ -88,7 +88,8 @@ fn documentation_lists_all_options_and_variables() {
     assert_current(&root().join("docs/reference/configuration.md"), |page| {
         let (head, _) = page.split_once(FIRST).unwrap();
         let command = command();
-        let launch = command.find_subcommand("launch").unwrap();
+        let with_whole_help = args::built_in_command();
+        let launch = with_whole_help.find_subcommand("launch").unwrap();
         let mut out = format!("{head}{FIRST}\n{}\n## Options of `weave launch`\n", rules_of_settings());
         let mut heading = None;
         for arg in visible(launch) {
