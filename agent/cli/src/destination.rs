@@ -31,7 +31,7 @@ impl FromStr for Destination {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         if let Some(url) = Url::parse(text) {
-            return Ok(Self { name: url.host.to_owned(), port: Some(port_of_url(&url)?) });
+            return Ok(Self { port: Some(port_of_url(&url)?), name: url.host });
         }
 
         match text.rsplit_once(':') {
@@ -47,13 +47,13 @@ impl FromStr for Destination {
 }
 
 /// Returns the port that a URL names, or else the well-known one of its scheme.
-fn port_of_url(url: &Url<'_>) -> Result<PortArg, DestinationError> {
+fn port_of_url(url: &Url) -> Result<PortArg, DestinationError> {
     let port = match (url.scheme.as_str(), url.port) {
         (protocol @ ("udp" | "sctp"), Some(port)) => &format!("{port}/{protocol}"),
-        (_, Some(port)) => port,
+        (_, Some(port)) => &port.to_string(),
         ("http", None) => "80",
         ("https", None) => "443",
-        (_, None) => return Err(DestinationError::IncompleteUrl { host: url.host.to_owned() }),
+        (_, None) => return Err(DestinationError::IncompleteUrl { host: url.host.clone() }),
     };
     port.parse().map_err(DestinationError::InvalidUrlPort)
 }
@@ -87,6 +87,13 @@ impl Destination {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn url_with_an_invalid_port_is_refused() {
+        for text in ["http://db:0", "http://db:65536", "http://db:x/", "http://db:99999/80"] {
+            assert!(text.parse::<Destination>().is_err(), "{text}");
+        }
+    }
 
     #[test]
     fn scheme_of_a_url_names_the_protocol() {

@@ -8,10 +8,9 @@ use std::net::IpAddr;
 
 use clap::ValueEnum;
 use weave_dns::EntryChange;
-use weave_os::text::trim;
 use weave_proto::local::directory::{DnsRequest, DnsStatus, NameStatus};
 use weave_proto::ports::DNS_ADDRESS;
-use weave_settings::values::Url;
+use weave_settings::values::host_or_text;
 use weave_status::render::Table;
 
 use super::client::AgentClient;
@@ -41,7 +40,7 @@ const NO_DNS_MESSAGE: &str = "this agent has no DNS: it runs in Kubernetes, or w
 /// Prints the addresses of a name, one per line. As in Weave Net, an unknown name is no failure.
 pub(super) fn lookup(agent: &AgentClient, name: &str, terminal: &mut Terminal<'_>) -> CommandResult {
     let server = DnsServer::request(agent)?.ok_or_else(|| CommandError::failed(NO_DNS_MESSAGE))?;
-    let name = Url::parse(name).map_or_else(|| trim(name), |url| url.host);
+    let name = &host_or_text(name);
     let addresses = find_addresses(agent, &server, name)?;
     if addresses.is_empty() {
         writeln!(terminal.err, "note: {name:?} has no address")?;

@@ -16,13 +16,12 @@ mod local;
 use std::cell::{OnceCell, RefCell};
 use std::net::IpAddr;
 
-use weave_os::text::trim;
 use weave_proto::local::control::{PeerAnswer, PeerQuery};
 use weave_proto::local::directory::DnsRequest;
 use weave_proto::local::status::{AllocationStatus, Status};
 use weave_proto::peer::Query;
 use weave_proto::{Cidr, PeerName};
-use weave_settings::values::Url;
+use weave_settings::values::host_or_text;
 use weave_status::containers::{self, best_matches, match_allocation};
 use weave_status::peers::{NoSuchPeer, resolve_running};
 use weave_status::render;
@@ -103,7 +102,7 @@ impl<'a> Resolver<'a> {
     /// Removes what surrounds a name or an address: the rest of a URL, the mesh's domain, a final dot, or the
     /// range's prefix length. For a name with a dot, this can ask the agent for the domain.
     pub(super) fn resolve_spelling(&self, text: &str) -> String {
-        let text = Url::parse(text).map_or_else(|| trim(text), |url| url.host);
+        let text = &host_or_text(text);
         if let Some(address) = self.address_in(text) {
             return address.to_string();
         }

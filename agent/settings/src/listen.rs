@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use weave_os::text::trim;
 
-use super::values::{Url, is_off};
+use super::values::is_off;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ListenAddress {
@@ -35,17 +35,12 @@ impl FromStr for ListenAddress {
             return Ok(Self::Unix(text.into()));
         }
 
-        // The operator may paste the server's URL.
-        let authority = match Url::parse(text) {
-            Some(url) if url.scheme == "http" => url.authority,
-            Some(_) | None => text,
-        };
         // A port alone means all addresses.
-        let address = match authority.strip_prefix(':') {
+        let address = match text.strip_prefix(':') {
             Some(port) => port.parse().ok().map(|port| SocketAddr::from((Ipv6Addr::UNSPECIFIED, port))),
-            None => authority.parse().ok(),
+            None => text.parse().ok(),
         };
-        address.map(Self::Tcp).ok_or_else(|| ListenAddressError(authority.to_owned()))
+        address.map(Self::Tcp).ok_or_else(|| ListenAddressError(text.to_owned()))
     }
 }
 

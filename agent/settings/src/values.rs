@@ -26,7 +26,7 @@ pub use self::error::ValueError;
 pub(crate) use self::limits::MAX_MULTICAST_RATE;
 pub use self::limits::{Mtu, Networks};
 pub use self::list::{List, ListOf, list_items};
-pub use self::name::{Url, did_you_mean, plain_name};
+pub use self::name::{Url, did_you_mean, host_or_text, plain_name};
 pub use self::port::PortArg;
 pub(crate) use self::port::parse_port_of;
 pub use self::setting::check_pod_cidr;
@@ -77,14 +77,12 @@ pub fn parse_peer(text: &str) -> Result<Target, ValueError> {
     }
 
     let address = match Url::parse(text) {
-        // `Target` parses this scheme itself.
-        Some(url) if url.scheme == "tcp" => trim(text),
-        // Any other URL names a host. Its port could mean UDP or TCP, unless the scheme says so.
-        Some(url) if url.scheme == "udp" || url.port.is_none() => url.authority,
-        Some(Url { authority, .. }) => {
-            return Err(ValueError::PeerScheme { authority: authority.to_owned() });
-        }
-        None => trim(text),
+        // `Target` parses the scheme `tcp` itself. Any other URL names a host, whose port could mean UDP or TCP.
+        Some(Url { scheme, authority, port, .. }) if scheme != "tcp" => match port {
+            Some(_) => return Err(ValueError::PeerScheme { authority }),
+            None => authority,
+        },
+        Some(_) | None => trim(text).to_owned(),
     };
     address.parse().map_err(ValueError::Peer)
 }

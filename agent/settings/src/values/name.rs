@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use url::Position;
 use weave_os::text::trim;
 
 /// A suggestion differs by at most one typo per this many letters.
@@ -10,39 +11,39 @@ const LETTERS_PER_TYPO: usize = 3;
 const MAX_TYPOS: usize = 2;
 
 /// The parts of a URL that say where it leads.
-pub struct Url<'a> {
+pub struct Url {
     pub scheme: String,
-    /// The host with its port, as it was written.
-    pub(crate) authority: &'a str,
+    /// The host with its port.
+    pub(crate) authority: String,
     /// The name or address, without brackets.
-    pub host: &'a str,
-    pub port: Option<&'a str>,
+    pub host: String,
+    pub port: Option<u16>,
 }
 
-impl<'a> Url<'a> {
-    /// Splits a URL. `None` if the text has no scheme.
-    pub fn parse(text: &'a str) -> Option<Self> {
+impl Url {
+    /// Returns `None` if the text is not a URL with a host.
+    pub fn parse(text: &str) -> Option<Self> {
         let (scheme, rest) = trim(text).split_once("://")?;
-        let with_login = rest.split_once(['/', '?', '#']).map_or(rest, |(before_path, _)| before_path);
-        let authority = with_login.rsplit_once('@').map_or(with_login, |(_, after_login)| after_login);
-        // In `[::1]`, the last colon belongs to the address.
-        let (host, port) = match authority.rsplit_once(':') {
-            Some((host, port)) if !authority.ends_with(']') => (host, Some(port)),
-            Some(_) | None => (authority, None),
-        };
+        // With a scheme that it knows, the parser would drop the default port, and change the host's spelling.
+        let url = url::Url::parse(&format!("any://{rest}")).ok()?;
         Some(Self {
             scheme: scheme.to_ascii_lowercase(),
-            authority,
-            host: host.trim_matches(['[', ']']),
-            port,
+            authority: url[Position::BeforeHost..Position::AfterPort].to_owned(),
+            host: url.host_str()?.trim_matches(['[', ']']).to_owned(),
+            port: url.port(),
         })
     }
 }
 
+/// Returns the host of a URL, or any other text without the blanks around it.
+pub fn host_or_text(text: &str) -> String {
+    Url::parse(text).map_or_else(|| trim(text).to_owned(), |url| url.host)
+}
+
 /// Returns a name in small letters and without a final dot. Of a URL, it returns the host.
 pub fn plain_name(text: &str) -> String {
-    let name = Url::parse(text).map_or_else(|| trim(text), |url| url.host);
-    name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase()
+    let name = host_or_text(text);
+    name.strip_suffix('.').unwrap_or(&name).to_ascii_lowercase()
 }
 
 /// Returns a suffix for an error message that suggests the name nearest to `text`. Without a suggestion it is
