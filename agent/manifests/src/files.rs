@@ -8,7 +8,7 @@ use std::{fs, io};
 use serde_json::Value;
 use weave_os::text::{self, BOM, MAX_SETTINGS_MIB, trim};
 
-use super::mistakes::{self, Mistake};
+use super::no_break_space;
 use super::yaml::{ParseError, parse};
 
 /// Maximum size of a file in MiB. `kubectl get -o yaml` prints about 10 KiB per pod.
@@ -26,8 +26,8 @@ pub(super) enum FoundFile {
     /// A file in YAML or JSON.
     Text {
         documents: Result<Vec<Value>, ParseError>,
-        /// The lines that suggest a mistake: see [`mistakes::find`].
-        mistakes: Vec<Mistake>,
+        /// The first line with a misplaced no-break space.
+        no_break_line: Option<usize>,
     },
     /// A file in which the operator has commented out everything.
     Comments,
@@ -148,6 +148,6 @@ pub(super) fn from_text(read: io::Result<String>) -> FoundFile {
     match parse(&text) {
         Ok(documents) if documents.is_empty() && text.contains('#') => FoundFile::Comments,
         Ok(documents) if documents.is_empty() => FoundFile::Skipped(EMPTY),
-        documents => FoundFile::Text { documents, mistakes: mistakes::find(&text) },
+        documents => FoundFile::Text { documents, no_break_line: no_break_space::first_line(&text) },
     }
 }

@@ -15,7 +15,6 @@ use super::error::ObjectError;
 use super::fields::refuse_other_fields;
 use super::files::{self, FoundFile};
 use super::kinds::{self, Handling, ObjectKind, ObjectType};
-use super::mistakes::Mistake;
 use super::object::{Object, convert, namespace};
 use super::yaml::ParseError;
 
@@ -68,7 +67,7 @@ impl Reader {
 
     pub(super) fn add_found(&mut self, file: &Path, found: FoundFile) {
         match found {
-            FoundFile::Text { documents, mistakes } => self.add_file(file, documents, &mistakes),
+            FoundFile::Text { documents, no_break_line } => self.add_file(file, documents, no_break_line),
             FoundFile::Comments => self.add_found(file, FoundFile::Skipped(files::EMPTY)),
             FoundFile::Spare(text) => {
                 self.spare_policies.extend(Manifests::parse(&file.to_string_lossy(), text).policy_files)
@@ -87,9 +86,14 @@ impl Reader {
         }
     }
 
-    /// Adds the documents of a file. The first mistake is the probable cause of its errors, so it is listed
+    /// Adds the documents of a file. A no-break space is the probable cause of its errors, so it is listed
     /// before them.
-    fn add_file(&mut self, file: &Path, documents: Result<Vec<Value>, ParseError>, mistakes: &[Mistake]) {
+    fn add_file(
+        &mut self,
+        file: &Path,
+        documents: Result<Vec<Value>, ParseError>,
+        no_break_line: Option<usize>,
+    ) {
         let first_error = self.manifests.errors.len();
         match documents {
             Ok(documents) => {
@@ -99,12 +103,16 @@ impl Reader {
             }
             Err(error) => self.manifests.errors.push(format!("{}: {error}", file.display())),
         }
-        let Some(first_mistake) = mistakes.first() else { return };
-        let in_file = |mistake: &Mistake| format!("{}: {}", file.display(), mistake.message);
+        let Some(line) = no_break_line else { return };
+        let message = format!(
+            "{}: line {line} has a no-break space, which YAML does not take for a blank: replace it with an ordinary \
+             space",
+            file.display()
+        );
         if self.manifests.errors.len() > first_error {
-            self.manifests.errors.insert(first_error, in_file(first_mistake));
-        } else if let Some(silent) = mistakes.iter().find(|mistake| mistake.may_be_silent) {
-            self.add_note(in_file(silent));
+            self.manifests.errors.insert(first_error, message);
+        } else {
+            self.add_note(message);
         }
     }
 
@@ -311,8 +319,8 @@ spec:
 ";
 
     #[test]
-    fn braces_in_a_string_hide_no_later_no_break_space() {
-        let text = "apiVersion: v1\nkind: ConfigMap\ndata:\n  a: '{{'\n  b: c\u{a0}\n";
+    fn no_break_space_in_valid_yaml_gets_a_note() {
+        let text = "apiVersion: v1\nkind: ConfigMap\ndata:\n  # a:\u{a0}b\n  b: c\u{a0}\n";
         let notes = Manifests::parse("map.yaml", text.to_owned()).notes;
         assert!(notes.concat().contains("line 5 has a no-break space"), "{notes:?}");
     }

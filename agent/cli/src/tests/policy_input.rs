@@ -176,21 +176,27 @@ fn file_that_is_no_manifest_is_skipped_with_a_note() {
 }
 
 #[test]
+fn template_patch_or_markdown_is_refused() {
+    for text in [
+        format!("{{{{- if .Values.on }}}}\n{POLICY}{{{{- end }}}}\n"),
+        POLICY.replace("closed", "{{ .Values.name }}"),
+        POLICY.replace("shop", "'{{ .Release.Namespace }}'"),
+        "apiVersion: apps/v1\nkind: Deployment\nmetadata: {name: old}\n$patch: delete\n".to_owned(),
+        format!("```yaml\n{POLICY}```\n"),
+        format!("{POLICY}```\n"),
+    ] {
+        assert_answer(&ask("p.yaml", text), Exit::Usage, "DIR/p.yaml: ");
+    }
+}
+
+#[test]
 fn text_that_resembles_a_manifest_gets_its_cause_named() {
-    let (template, space) =
-        ("has `{{`, as a template of Helm does: check the output of `helm template`", "has a no-break space");
-    let patch = "apiVersion: apps/v1\nkind: Deployment\nmetadata: {name: old}\n$patch: delete\n";
-    for (text, exit, line, cause) in [
-        (format!("# {{{{\n{{{{- if .Values.on }}}}\n{POLICY}{{{{- end }}}}\n"), Exit::Usage, 2, template),
-        (POLICY.replace("closed", "{{ .Values.name }}"), Exit::Usage, 3, template),
-        (POLICY.replace("shop", "'{{ .Release.Namespace }}'"), Exit::Usage, 3, template),
-        (patch.to_owned(), Exit::Usage, 4, "is a directive of a kustomize patch"),
-        (format!("```yaml\n{POLICY}```\n"), Exit::Usage, 1, "is a Markdown fence"),
-        (format!("{POLICY}```\n"), Exit::Usage, 7, "is a Markdown fence"),
-        (POLICY.replace("  ", "\u{a0}\u{a0}"), Exit::Usage, 5, space),
-        (POLICY.replace("kind: ", "kind:\u{a0}"), Exit::Usage, 2, space),
+    let cause = "has a no-break space";
+    for (text, exit, line) in [
+        (POLICY.replace("  ", "\u{a0}\u{a0}"), Exit::Usage, 5),
+        (POLICY.replace("kind: ", "kind:\u{a0}"), Exit::Usage, 2),
         // The policy then selects no pod.
-        (POLICY.replace("app: db", "app: \u{a0}db"), Exit::Done, 5, space),
+        (POLICY.replace("app: db", "app: \u{a0}db"), Exit::Done, 5),
     ] {
         let output = ask("p.yaml", text);
         assert_answer(&output, exit, &format!("DIR/p.yaml: line {line} {cause}"));
