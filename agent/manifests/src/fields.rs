@@ -4,11 +4,9 @@
 //! new fields with each version of Kubernetes. There, an unknown field is an error only if it resembles one
 //! of [`USED_FIELDS`].
 
-use std::cell::RefCell;
-
-use serde::de::value::{MapDeserializer, SeqDeserializer};
-use serde::de::{DeserializeOwned, Deserializer, Error as _, IntoDeserializer, Unexpected, Visitor};
-use serde_json::{Error, Map, Value};
+use serde::de::DeserializeOwned;
+use serde_ignored::Path;
+use serde_json::Value;
 
 use super::error::ObjectError;
 
@@ -57,16 +55,26 @@ pub(super) fn typed<T: DeserializeOwned>(
     path: &[&str],
     refuse: Refuse,
 ) -> Result<T, ObjectError> {
-    let value = value_at(object, path);
-    let error_path = RefCell::default();
-    let root = Field { name: None, index: None, value, refuse, error_path: &error_path };
-    T::deserialize(root).map_err(|error| {
-        let field = format!("{}{}", path.join("."), error_path.borrow());
-        let reason = error.to_string();
-        match field.trim_matches('.') {
-            "" => ObjectError::Invalid { reason },
-            path => ObjectError::InvalidField { path: path.to_owned(), reason },
+    let mut unknown = None;
+    let mut keep_first = |field: Path<'_>| {
+        if unknown.is_none() && is_refused(&field, refuse) {
+            unknown = Some(spell(&field));
         }
+    };
+    let result = serde_path_to_error::deserialize(serde_ignored::Deserializer::new(
+        value_at(object, path),
+        &mut keep_first,
+    ));
+
+    // A misspelt field comes first, because it may be why another one is missing.
+    let (field, reason) = match (unknown, result) {
+        (None, Ok(converted)) => return Ok(converted),
+        (Some(field), _) => (field, "unknown field".to_owned()),
+        (None, Err(error)) => (format!(".{}", error.path()), error.inner().to_string()),
+    };
+    Err(match (path.join(".") + &field).trim_matches('.') {
+        "" => ObjectError::Invalid { reason },
+        path => ObjectError::InvalidField { path: path.to_owned(), reason },
     })
 }
 
@@ -105,128 +113,42 @@ pub(super) fn resembles(text: &str, name: &str) -> bool {
         && strsim::osa_distance(&text.to_ascii_lowercase(), &name.to_ascii_lowercase()) <= typos
 }
 
-fn resembles_used_field(name: &str) -> bool {
-    USED_FIELDS.iter().any(|used| resembles(name, used))
+/// Returns whether a field that the type drops is an error. `root` is the rule at which the conversion begins.
+fn is_refused(field: &Path<'_>, root: Refuse) -> bool {
+    let Path::Map { parent, key } = field else { return false };
+    match rule_inside(parent, root) {
+        Refuse::All => !(REMOVED_FIELDS.contains(&key.as_str()) && spell(parent).ends_with(".metadata")),
+        Refuse::Misspelt => USED_FIELDS.iter().any(|used| resembles(key, used)),
+        Refuse::Nothing => false,
+    }
 }
 
-/// A field of a manifest, as the input of serde. The types of Kubernetes skip a field that they do not know,
-/// by `deserialize_ignored_any`. That call is where this type returns an error.
-#[derive(Clone, Copy)]
-struct Field<'a> {
-    /// `None` for the value at which the conversion begins.
-    name: Option<&'a str>,
-    /// The position, if this is an item of the list `name`.
-    index: Option<usize>,
-    value: &'a Value,
-    /// The rule of the object that has the field.
-    refuse: Refuse,
-    /// The path of the field with the error, such as `.ports[0].name`. It grows while the error is returned.
-    error_path: &'a RefCell<String>,
+/// Returns the rule for the fields of the object at `path`. `Misspelt` becomes `All` inside metadata, and `Nothing`
+/// inside a field on which no answer depends.
+fn rule_inside(path: &Path<'_>, root: Refuse) -> Refuse {
+    match path {
+        Path::Root => root,
+        Path::Map { parent, key } => match rule_inside(parent, root) {
+            Refuse::Misspelt if key == "metadata" => Refuse::All,
+            Refuse::Misspelt if key != "status" && !USED_FIELDS.contains(&key.as_str()) => Refuse::Nothing,
+            rule @ (Refuse::All | Refuse::Misspelt | Refuse::Nothing) => rule,
+        },
+        Path::Seq { parent, .. }
+        | Path::Some { parent }
+        | Path::NewtypeStruct { parent }
+        | Path::NewtypeVariant { parent } => rule_inside(parent, root),
+    }
 }
 
-// Inside a method of `Deserializer`, these iterators would be compiled again for each visitor.
-impl<'a> Field<'a> {
-    fn items(self, items: &'a [Value]) -> impl Iterator<Item = Self> {
-        items.iter().enumerate().map(move |(index, value)| Self { index: Some(index), value, ..self })
-    }
-
-    fn fields(self, fields: &'a Map<String, Value>) -> impl Iterator<Item = (&'a str, Self)> {
-        let refuse = self.rule_inside();
-        fields
-            .iter()
-            .filter(move |(name, _)| {
-                self.name != Some("metadata") || !REMOVED_FIELDS.contains(&name.as_str())
-            })
-            .map(move |(name, value)| {
-                (name.as_str(), Self { name: Some(name), index: None, value, refuse, ..self })
-            })
-    }
-
-    /// Adds this field to the path of an error, and returns the error.
-    fn locate(self, error: Error) -> Error {
-        let step = match (self.index, self.name) {
-            (Some(index), _) => format!("[{index}]"),
-            (None, Some(name)) => format!(".{name}"),
-            (None, None) => return error,
-        };
-        self.error_path.borrow_mut().insert_str(0, &step);
-        error
-    }
-
-    /// Returns the rule for the fields inside this one, which is an object. `Misspelt` becomes `All` inside
-    /// metadata, and `Nothing` inside a field on which no answer depends.
-    fn rule_inside(self) -> Refuse {
-        let Some(name) = self.name else { return self.refuse };
-        let has_used_fields = name == "status" || USED_FIELDS.contains(&name);
-        match self.refuse {
-            Refuse::Misspelt if name == "metadata" => Refuse::All,
-            Refuse::Misspelt if !has_used_fields => Refuse::Nothing,
-            Refuse::All | Refuse::Misspelt | Refuse::Nothing => self.refuse,
+/// Returns a path as Kubernetes writes it, such as `.ports[0].name`.
+fn spell(path: &Path<'_>) -> String {
+    match path {
+        Path::Root => String::new(),
+        Path::Map { parent, key } => format!("{}.{key}", spell(parent)),
+        Path::Seq { parent, index } => format!("{}[{index}]", spell(parent)),
+        Path::Some { parent } | Path::NewtypeStruct { parent } | Path::NewtypeVariant { parent } => {
+            spell(parent)
         }
-    }
-}
-
-impl<'de> Deserializer<'de> for Field<'de> {
-    type Error = Error;
-
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let result = match self.value {
-            Value::Array(items) => SeqDeserializer::new(self.items(items)).deserialize_any(visitor),
-            Value::Object(fields) => visitor.visit_map(MapDeserializer::new(self.fields(fields))),
-            Value::Null => visitor.visit_unit(),
-            Value::Bool(value) => visitor.visit_bool(*value),
-            Value::Number(number) => number.deserialize_any(visitor),
-            Value::String(text) => visitor.visit_str(text),
-        };
-        result.map_err(|error| self.locate(error))
-    }
-
-    fn deserialize_struct<V: Visitor<'de>>(
-        self,
-        name: &'static str,
-        _: &'static [&'static str],
-        visitor: V,
-    ) -> Result<V::Value, Error> {
-        // A derived type would take the items of a list for its fields. Only a policy's range of ports may be
-        // written so.
-        if self.value.is_array() && self.refuse != Refuse::All {
-            return Err(self.locate(Error::invalid_type(Unexpected::Seq, &name)));
-        }
-        self.deserialize_any(visitor)
-    }
-
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        if self.value.is_null() { visitor.visit_none() } else { visitor.visit_some(self) }
-    }
-
-    fn deserialize_newtype_struct<V: Visitor<'de>>(
-        self,
-        _: &'static str,
-        visitor: V,
-    ) -> Result<V::Value, Error> {
-        visitor.visit_newtype_struct(self)
-    }
-
-    fn deserialize_ignored_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
-        let is_refused = match self.refuse {
-            Refuse::All => true,
-            Refuse::Misspelt => self.name.is_some_and(resembles_used_field),
-            Refuse::Nothing => false,
-        };
-        if is_refused { Err(self.locate(Error::custom("unknown field"))) } else { visitor.visit_unit() }
-    }
-
-    serde::forward_to_deserialize_any! {
-        bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf unit unit_struct seq tuple tuple_struct map
-        enum identifier
-    }
-}
-
-impl<'de> IntoDeserializer<'de, Error> for Field<'de> {
-    type Deserializer = Self;
-
-    fn into_deserializer(self) -> Self {
-        self
     }
 }
 
@@ -282,8 +204,8 @@ mod tests {
     fn value_of_a_wrong_type_is_named_with_its_path() {
         for (fields, expected) in [
             ("kind: Pod, apiVersion: 1", "apiVersion: invalid value"),
-            ("kind: Node, spec: []", "spec: invalid type: sequence"),
-            ("kind: Pod, spec: {containers: [{}, []]}", "spec.containers[1]: invalid type: sequence"),
+            ("kind: Node, spec: []", "spec: invalid length 0"),
+            ("kind: Pod, spec: {containers: [{}, []]}", "spec.containers[1]: invalid length 0"),
             ("kind: Service, spec: {selector: {app: 1}}", "spec.selector.app: invalid type: integer"),
             ("kind: Job", "spec.template: invalid type: null"),
             (
