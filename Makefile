@@ -51,7 +51,7 @@ help:
 
 SPLIT_DEBUG := $(AS_USER) deploy/split-debug.sh target/release/weave target/release/weave-net
 
-demo: prerequisites ## start three nodes with six pods, kill an agent, switch off a node, and clean up
+demo: prerequisites ## start a locked mesh of three nodes, switch one off, trace a denied connection, and clean up
 	@[ -e target/release/weave ] || echo "The first build takes about 17 minutes on two cores of 2 GHz. The demonstration then takes some seconds."
 	$(BUILD_RELEASE) -p weave-netns --bin weave --bin weave-net --bin demo
 	@$(SPLIT_DEBUG)

@@ -3,6 +3,7 @@
 mod check;
 mod cluster_status;
 mod datagrams;
+mod demo;
 mod doctor;
 mod firewalls;
 mod flow_readers;

@@ -1,4 +1,4 @@
-//! `make demo`: three nodes with six pods. One agent is killed, and one node loses power.
+//! `make demo`: a locked mesh of three nodes with six pods. One node loses power, and a policy denies a connection.
 
 #![expect(clippy::print_stdout, reason = "a command-line program")]
 
@@ -8,10 +8,10 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Instant;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, bail, ensure};
 use weave_netns::lab::{Lab, error_chain};
 use weave_netns::settings::Settings;
-use weave_netns::{AgentOptions, Host};
+use weave_netns::{Host, eventually};
 
 use matrix::ServingPod;
 
@@ -19,6 +19,14 @@ const NODES: usize = 3;
 const PODS: [&str; 2] = ["red", "blue"];
 /// The lab's name with `KEEP=1`.
 const KEPT_LAB: &str = "wvdemo";
+const POLICY: &str = "\
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: only-blue, namespace: lab}
+spec:
+  podSelector: {matchLabels: {team: blue}}
+  ingress: [{from: [{podSelector: {matchLabels: {team: blue}}}]}]
+";
 
 fn main() -> ExitCode {
     match run() {
@@ -33,8 +41,11 @@ fn main() -> ExitCode {
 fn run() -> Result<()> {
     let settings = Settings::read()?;
     weave_netns::require_root("sudo make demo")?;
-    Lab::remove(KEPT_LAB, &settings)?;
-    if std::env::args().any(|argument| argument == "--clean") {
+    let only_cleans = std::env::args().any(|argument| argument == "--clean");
+    if only_cleans || settings.keep {
+        Lab::remove(KEPT_LAB, &settings)?;
+    }
+    if only_cleans {
         println!("The demonstration is removed.");
         return Ok(());
     }
@@ -63,31 +74,30 @@ fn show(lab: &Lab) -> Result<Vec<ServingPod>> {
     let mut pods = attach_pods(&hosts)?;
     heading("Every pod reaches every other: ping, then TCP");
     matrix::wait_connected(&pods)?;
-    wait_for_fastdp(&hosts)?;
+    wait_for_tunnels(&hosts)?;
     heading(&format!("{}: weave status", hosts[0].name()));
     for topic in [&["status"][..], &["status", "connections"], &["status", "ipam"]] {
         println!("$ weave {}\n{}", topic.join(" "), hosts[0].weave(topic)?.trim_end());
     }
-    kill_an_agent(&hosts[1], &pods)?;
     lose_a_node(&hosts, &mut pods)?;
+    deny_a_connection(&hosts[0], &pods)?;
     Ok(pods)
 }
 
 fn create_mesh(lab: &Lab) -> Result<Vec<Arc<Host>>> {
-    heading("Three nodes, each a network namespace: the first founds a mesh, the others join with a token");
+    heading("Three nodes, each a network namespace: the first starts a locked mesh, and invites the others");
     let start = Instant::now();
     let hosts: Vec<_> =
         (1..=NODES).map(|number| lab.host(&format!("node{number}"))).collect::<Result<_>>()?;
     let [first, others @ ..] = &hosts[..] else { return Ok(hosts) };
-    println!("{}$ weave launch", first.name());
-    first.launch(&AgentOptions::secured())?;
-    first.wait_ready()?;
-    let token = first.token()?;
+    println!("{}$ weave launch --locked", first.name());
+    first.found_locked(&[])?;
     for host in others {
-        println!("{}$ weave launch --token {token}", host.name());
-        host.launch(&AgentOptions::joining(&token))?;
+        println!("{}$ weave invite", first.name());
+        let invitation = first.invite(&[])?;
+        println!("{}$ weave launch --token {invitation:.20}…", host.name());
+        host.join(&invitation, &[])?;
     }
-    hosts.iter().try_for_each(|host| host.wait_ready())?;
     println!("Pods can get addresses after {:.1} s.", start.elapsed().as_secs_f64());
     Ok(hosts)
 }
@@ -113,24 +123,13 @@ fn attach_pods_of(host: &Arc<Host>) -> Result<Vec<ServingPod>> {
         .collect()
 }
 
-/// Waits until the kernels carry all packets. If `sleeve` replies first, two new nodes use it for some seconds, and it
-/// needs their agents.
-fn wait_for_fastdp(hosts: &[Arc<Host>]) -> Result<()> {
+/// Waits until all nodes have direct encrypted tunnels. Two new nodes can use a relay or `quic` for some seconds.
+fn wait_for_tunnels(hosts: &[Arc<Host>]) -> Result<()> {
     for host in hosts {
         for other in hosts.iter().filter(|other| other.name() != host.name()) {
-            host.wait_path_alive(other, "fastdp")?;
+            host.wait_path_alive(other, "sleeve")?;
         }
     }
-    Ok(())
-}
-
-fn kill_an_agent(host: &Host, pods: &[ServingPod]) -> Result<()> {
-    heading(&format!("The agent of {} is killed: its pods stay connected", host.name()));
-    host.kill_agent()?;
-    matrix::wait_connected(pods).context("without the agent")?;
-    host.relaunch()?;
-    host.wait_ready()?;
-    println!("The agent runs again.");
     Ok(())
 }
 
@@ -143,11 +142,33 @@ fn lose_a_node(hosts: &[Arc<Host>], pods: &mut Vec<ServingPod>) -> Result<()> {
     heading(&format!("{} starts again with its disk, and gets new pods", lost.name()));
     lost.power_on()?;
     let start = Instant::now();
-    lost.relaunch()?;
-    lost.wait_ready()?;
+    lost.resume()?;
     println!("Its pods can get addresses after {:.1} s.", start.elapsed().as_secs_f64());
     pods.extend(attach_pods_of(lost)?);
     matrix::wait_connected(pods).context("after the node's restart")
+}
+
+fn deny_a_connection(admin: &Host, pods: &[ServingPod]) -> Result<()> {
+    let [red, blue, .., server] = pods else { bail!("the demonstration needs three pods") };
+    heading("One policy for all nodes: only blue pods may connect to blue pods");
+    let file = admin.folder().join("policy.yaml");
+    std::fs::write(&file, POLICY)?;
+    println!("{}$ weave policy apply --yes policy.yaml", admin.name());
+    admin.weave(&["policy", "apply", "--yes", &file.to_string_lossy()])?;
+    eventually("the policy denies only the red pod", || {
+        let results = [red.probe(server)?, blue.probe(server)?];
+        ensure!(results == ["-", "ok"], "the red and the blue pod get {results:?}");
+        Ok(())
+    })?;
+    println!("{} still reaches {}, but {} does not. Why?", blue.name(), server.name(), red.name());
+
+    let (from, to) = (red.address().to_string(), server.service().to_string());
+    println!("{}$ weave trace {from} {to}", admin.name());
+    // A trace of a denied connection exits with an error.
+    let trace = admin.try_weave(&["trace", &from, &to])?.output();
+    println!("{}", trace.trim_end());
+    ensure!(trace.contains("lab/only-blue"), "the trace does not name the policy");
+    Ok(())
 }
 
 /// Keeps the nodes, and prints commands to explore and remove them.
@@ -172,7 +193,7 @@ fn keep(lab: &mut Lab, pods: Vec<ServingPod>) {
         println!("  ip netns exec {node} bridge -d link");
         println!("  tail -f {}", first.log_file().display());
     }
-    if let [first, .., last] = pods.as_slice() {
+    if let [_red, first, .., last] = pods.as_slice() {
         println!(
             "  ip netns exec {} ping {}    # {} to {}",
             first.netns(),

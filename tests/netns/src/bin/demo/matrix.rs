@@ -1,6 +1,6 @@
 //! The matrix of connections between all pods.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use anyhow::{Result, bail};
 use weave_netns::probe::{Outcome, Probe, Server};
@@ -15,9 +15,9 @@ pub(crate) struct ServingPod {
 }
 
 impl ServingPod {
-    /// Attaches a pod and starts its server.
+    /// Attaches a pod with the label `team=NAME`, and starts its server.
     pub(crate) fn attach(host: &Host, name: &str) -> Result<Self> {
-        let pod = host.pod(name)?;
+        let pod = Pod::attach_with(host, host.bare_pod(name)?, name, &format!(";WEAVE_LABELS=team={name}"))?;
         let server = pod.serve()?;
         Ok(Self { name: format!("{}/{name}", host.name()), node: host.name().to_owned(), server, pod })
     }
@@ -34,6 +34,10 @@ impl ServingPod {
         self.pod.address()
     }
 
+    pub(crate) fn service(&self) -> SocketAddr {
+        self.pod.service()
+    }
+
     pub(crate) fn netns(&self) -> &str {
         self.pod.ns().name()
     }
@@ -46,7 +50,7 @@ impl ServingPod {
     }
 
     /// Returns `ok`, or what does not work.
-    fn probe(&self, other: &Self) -> Result<&'static str> {
+    pub(crate) fn probe(&self, other: &Self) -> Result<&'static str> {
         let has_ping = Probe::ping(self.pod.ns(), other.address()).send()?.is_reply();
         let tcp = Probe::tcp(self.pod.ns(), other.pod.service()).send()?;
         let has_tcp = matches!(tcp, Outcome::Reply(Some(answer)) if answer.server == other.pod.name());
