@@ -12,7 +12,10 @@ use std::process::{Command, ExitCode};
 
 /// The dependencies that each pure crate may have. None of them uses files, sockets or the clock.
 const PURE_CRATES: &[(&str, &[&str])] = &[
-    ("weave-proto", &["bincode", "ipnetwork", "serde", "serde_json", "thiserror", "zeroize"]),
+    (
+        "weave-proto",
+        &["bincode", "data-encoding", "ipnetwork", "serde", "serde_json", "thiserror", "zeroize"],
+    ),
     ("weave-topology", &["rand", "serde", "thiserror", "tracing", "weave-proto"]),
     ("weave-ipam", &["aws-lc-rs", "rand", "serde", "thiserror", "tracing", "weave-proto"]),
     ("weave-members", &["aws-lc-rs", "serde", "thiserror", "tracing", "weave-proto"]),
