@@ -14,10 +14,9 @@ fn started(config: Config, now: Instant) -> Topology {
 
 /// Returns a connection with the peer 2. An outbound one answers the pending dial.
 fn connection(topology: &mut Topology, direction: Direction) -> LinkUp {
-    let dial = drain(topology).into_iter().find_map(|output| match output {
-        Output::Dial { dial, .. } => Some(dial),
-        _ => None,
-    });
+    let dial = drain(topology)
+        .into_iter()
+        .find_map(|output| if let Output::Dial { dial, .. } = output { Some(dial) } else { None });
     assert_eq!(dial.is_some(), direction == Direction::Outbound);
     LinkUp { dial, ..link_up(1, direction, 2, 1, 2) }
 }
@@ -27,10 +26,9 @@ fn refuse(topology: &mut Topology, direction: Direction, now: Instant) -> Refusa
     let mut up = connection(topology, direction);
     up.hello.features = OLD_FEATURES;
     topology.handle_link_up(up, now);
-    let refusal = drain(topology).into_iter().find_map(|output| match output {
-        Output::Close { refusal, .. } => Some(refusal),
-        _ => None,
-    });
+    let refusal = drain(topology)
+        .into_iter()
+        .find_map(|output| if let Output::Close { refusal, .. } = output { Some(refusal) } else { None });
     refusal.expect("the link is refused")
 }
 
