@@ -1,4 +1,6 @@
-//! Reads nftables objects from the kernel.
+//! Reads nftables objects from the kernel, and keeps tables in their desired state ([`reconcile()`]).
+
+mod reconcile;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -11,6 +13,9 @@ use weave_nftables::uapi::{
 };
 use weave_nftables::{Count, Element, Message, Object, SetId, TableFamily, kind};
 
+pub use self::reconcile::{
+    Drift, correct, drift, drift_by_set, has_table, read_skeleton, reconcile, remove_table,
+};
 use crate::netlink::{FAMILY_HEADER, ListEnd};
 use crate::{KernelError, Netlink, Reply, attribute, errno};
 

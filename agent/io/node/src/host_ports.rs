@@ -1,8 +1,7 @@
 //! Leads ports of the node to pods, on a node without the standard CNI plugin `portmap`.
 //!
 //! The table `inet weave_ports` ([`rules`]) exists only while a pod has a host port. It stays when the agent
-//! stops. It changes rarely, so each change replaces it in one transaction. Open connections do not notice
-//! that, because only their first packet passes the rules.
+//! stops. Open connections do not notice a change, because only their first packet passes the rules.
 
 mod rules;
 mod targets;
@@ -12,14 +11,13 @@ use std::time::Duration;
 
 use tokio::sync::{Mutex, Notify};
 use tokio::time::sleep;
-use weave_kernel::nftables::{elements, list};
+use weave_kernel::nftables::{reconcile, remove_table};
 use weave_kernel::{KernelError, Netlink, conntrack};
 use weave_nftables::uapi::IPPROTO_UDP;
-use weave_nftables::{Batch, IpFamily, SetId, TableFamily, difference, kind};
+use weave_nftables::{IpFamily, TableFamily};
 use weave_proto::local::cni::HostPorts;
 use weave_reporting::notes::{Notes, ProblemKind};
 
-use self::rules::PortRules;
 pub use self::rules::Precedence;
 use self::targets::Targets;
 use crate::firewall::elements::PORTS_TABLE;
@@ -123,7 +121,7 @@ impl HostPortTable {
 fn apply(netfilter: &Netlink, pods: &[HostPorts], precedence: Precedence) -> Result<(), KernelError> {
     let mut targets = Targets::new(pods);
     if targets.is_empty() {
-        return remove_table(netfilter);
+        return remove_table(netfilter, TableFamily::Inet, PORTS_TABLE);
     }
 
     let families = IpFamily::enabled(targets.has_ipv6());
@@ -134,16 +132,10 @@ fn apply(netfilter: &Netlink, pods: &[HostPorts], precedence: Precedence) -> Res
         targets = targets.only_at(&node_addresses()?);
     }
 
-    let rules = PortRules::new(&targets, precedence);
-    if is_in_kernel(netfilter, &rules)? {
-        return Ok(());
-    }
-    let mut batch = Batch::new();
-    batch.replace_table(&rules.table, |set| rules.elements.get(set).into_iter().flatten());
-    netfilter.transaction(&batch.finish()).map_err(write_error)?;
+    let has_changed = reconcile(netfilter, &rules::table(&targets, precedence))?;
 
     // A steady UDP sender keeps its connection alive, which would lead to the node or to an earlier pod for ever.
-    if targets.has_udp() {
+    if has_changed && targets.has_udp() {
         let own = node_addresses()?;
         let deleted = conntrack::delete_connections(netfilter, |original, replies, _| {
             original.protocol == IPPROTO_UDP
@@ -158,32 +150,6 @@ fn apply(netfilter: &Netlink, pods: &[HostPorts], precedence: Precedence) -> Res
         })?;
     }
     Ok(())
-}
-
-fn remove_table(netfilter: &Netlink) -> Result<(), KernelError> {
-    if list(netfilter, kind::TABLE, TableFamily::Inet, &[PORTS_TABLE])?.is_empty() {
-        return Ok(());
-    }
-    let mut batch = Batch::new();
-    batch.delete_table_if_exists(TableFamily::Inet, PORTS_TABLE);
-    netfilter.transaction(&batch.finish()).map_err(write_error)
-}
-
-fn is_in_kernel(netfilter: &Netlink, rules: &PortRules) -> Result<bool, KernelError> {
-    let table_family = TableFamily::Inet;
-    let mut found = Vec::new();
-    for kind in [kind::TABLE, kind::SET, kind::CHAIN, kind::RULE] {
-        found.extend(list(netfilter, kind, table_family, &[PORTS_TABLE])?);
-    }
-    if difference(&rules.table.objects(), &found).is_some() {
-        return Ok(false);
-    }
-    for (set, wanted) in &rules.elements {
-        if elements(netfilter, SetId { table_family, table: PORTS_TABLE, set })? != *wanted {
-            return Ok(false);
-        }
-    }
-    Ok(true)
 }
 
 fn write_error(error: std::io::Error) -> KernelError {

@@ -43,7 +43,7 @@ pub use expression::{
 pub use message::{Message, attribute, attributes, attributes_of_type};
 pub use object::{Object, difference, kind};
 pub use set::{KeyField, MapValue, Set};
-pub use table::{BaseHook, Chain, Hook, HookType, SetId, Table, TableFamily};
+pub use table::{BaseHook, Chain, FilledTable, Hook, HookType, SetId, Table, TableFamily};
 pub use trace::TraceEvent;
 
 #[cfg(test)]

@@ -2,7 +2,9 @@
 //! compared with its own.
 
 use std::borrow::Cow;
+use std::collections::{BTreeMap, BTreeSet};
 
+use crate::element::Element;
 use crate::expression::{IpFamily, Rule};
 use crate::message::Message;
 use crate::object::{Object, TABLE_NAME, kind};
@@ -68,6 +70,15 @@ pub struct Table {
     pub counters: Vec<&'static str>,
     pub sets: Vec<Set>,
     pub chains: Vec<Chain>,
+}
+
+/// A table with the elements of its sets.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FilledTable {
+    /// All of the table except the elements.
+    pub skeleton: Table,
+    /// The elements by the name of their set. A set that rules fill has no entry.
+    pub elements: BTreeMap<String, BTreeSet<Element>>,
 }
 
 /// Identifies a set in the kernel.

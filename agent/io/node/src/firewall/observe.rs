@@ -1,7 +1,7 @@
 //! Reads the agent's nftables tables from the kernel, for comparison with the desired ones. Also reads the
 //! counters of drops.
 
-use weave_kernel::nftables::{elements, list};
+use weave_kernel::nftables::{elements, has_table, list, read_skeleton};
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::uapi::NFTA_OBJ_DATA;
 use weave_nftables::{Count, Element as RawElement, kind};
@@ -32,9 +32,7 @@ pub(crate) fn observe_assuming_peers(
 fn observe_except(netfilter: &Netlink, skipped: &[Set]) -> Result<ObservedRuleset, KernelError> {
     let mut observed = ObservedRuleset::default();
     for table_family in TABLE_FAMILIES {
-        for kind in [kind::TABLE, kind::COUNTER, kind::SET, kind::CHAIN, kind::RULE] {
-            observed.objects.extend(list(netfilter, kind, table_family, &[TABLE])?);
-        }
+        observed.objects.extend(read_skeleton(netfilter, table_family, TABLE)?);
     }
 
     // Tables that were deleted between two of these lists would otherwise count as merely changed.
@@ -53,7 +51,7 @@ fn observe_except(netfilter: &Netlink, skipped: &[Set]) -> Result<ObservedRulese
 
 fn has_tables(netfilter: &Netlink) -> Result<bool, KernelError> {
     for table_family in TABLE_FAMILIES {
-        if !list(netfilter, kind::TABLE, table_family, &[TABLE])?.is_empty() {
+        if has_table(netfilter, table_family, TABLE)? {
             return Ok(true);
         }
     }

@@ -5,15 +5,13 @@
 //! because it changes with the devices of other programs.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use weave_kernel::names::routed_devices;
-use weave_kernel::nftables::list;
+use weave_kernel::nftables::{Drift, drift, has_table, reconcile, remove_table};
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::uapi::PACKET_HOST;
-use weave_nftables::{
-    BaseHook, Batch, Chain, Element, Field, Hook, IpFamily, Rule, Table, TableFamily, difference, kind,
-};
+use weave_nftables::{BaseHook, Chain, Field, FilledTable, Hook, IpFamily, Rule, Table, TableFamily};
 use weave_proto::Names;
 
 use super::elements::device;
@@ -42,34 +40,23 @@ impl TransitFilter {
 
     /// Returns whether the kernel has this filter.
     pub(crate) fn is_installed(&self, netfilter: &Netlink, names: &Names) -> Result<bool, KernelError> {
-        let list_kind = |kind| list(netfilter, kind, TableFamily::Inet, &[TRANSIT_TABLE]);
-        let mut found = list_kind(kind::TABLE)?;
-        if !self.is_active() {
-            return Ok(found.is_empty());
-        }
-        found.extend(list_kind(kind::CHAIN)?);
-        found.extend(list_kind(kind::RULE)?);
-        Ok(difference(&self.table(names).objects(), &found).is_none())
-    }
-
-    /// Replaces or removes the table, unless it is right.
-    pub(crate) fn install(&self, netfilter: &Netlink, names: &Names) -> Result<(), KernelError> {
-        if self.is_installed(netfilter, names)? {
-            return Ok(());
-        }
-        let mut batch = Batch::new();
         if self.is_active() {
-            batch.replace_table(&self.table(names), |_| std::iter::empty::<&Element>());
+            Ok(matches!(drift(netfilter, &self.table(names))?, Drift::None))
         } else {
-            batch.delete_table_if_exists(TableFamily::Inet, TRANSIT_TABLE);
+            Ok(!has_table(netfilter, TableFamily::Inet, TRANSIT_TABLE)?)
         }
-        netfilter.transaction(&batch.finish()).map_err(|error| KernelError::Step {
-            step: format!("change the nftables table {TRANSIT_TABLE}"),
-            error,
-        })
     }
 
-    fn table(&self, names: &Names) -> Table {
+    /// Writes or removes the table, unless it is right.
+    pub(crate) fn install(&self, netfilter: &Netlink, names: &Names) -> Result<(), KernelError> {
+        if self.is_active() {
+            reconcile(netfilter, &self.table(names)).map(drop)
+        } else {
+            remove_table(netfilter, TableFamily::Inet, TRANSIT_TABLE)
+        }
+    }
+
+    fn table(&self, names: &Names) -> FilledTable {
         let from = |rule: Rule, name: &str| rule.equals(Field::INPUT_NAME, device(name));
         let own = routed_devices(names);
         let mut rules: Vec<_> = own.iter().map(|name| from(Rule::new(), name).accept()).collect();
@@ -88,12 +75,13 @@ impl TransitFilter {
         }
 
         let hook = Some(BaseHook::filter(Hook::Forward, PRIORITY));
-        Table {
+        let skeleton = Table {
             table_family: TableFamily::Inet,
             name: TRANSIT_TABLE,
             counters: Vec::new(),
             sets: Vec::new(),
             chains: vec![Chain { name: Cow::Borrowed("forward"), hook, rules }],
-        }
+        };
+        FilledTable { skeleton, elements: BTreeMap::new() }
     }
 }

@@ -18,8 +18,8 @@ use weave_nftables::uapi::{
     IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP, NF_IP_PRI_NAT_DST, NF_IP_PRI_NAT_SRC, RTN_LOCAL,
 };
 use weave_nftables::{
-    BaseHook, Chain, Element, Field, Hook, IpFamily, KeyField, MapValue, Rule, Set, SourcePorts, Table,
-    TableFamily, octets,
+    BaseHook, Chain, Element, Field, FilledTable, Hook, IpFamily, KeyField, MapValue, Rule, Set, SourcePorts,
+    Table, TableFamily, octets,
 };
 use weave_proto::local::cni::PortProtocol;
 
@@ -40,12 +40,6 @@ pub enum Precedence {
     KubeProxy,
 }
 
-/// The desired table, and the elements of its sets by their names.
-pub(super) struct PortRules {
-    pub(super) table: Table,
-    pub(super) elements: BTreeMap<String, BTreeSet<Element>>,
-}
-
 /// A map from ports of the node to pods. Those that have the node's address in their keys sort first, and so
 /// take precedence.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -55,42 +49,41 @@ struct PortMap {
     protocol: PortProtocol,
 }
 
-impl PortRules {
-    pub(super) fn new(targets: &Targets, precedence: Precedence) -> Self {
-        let mut maps: BTreeMap<PortMap, BTreeSet<Element>> = BTreeMap::new();
-        let mut pods: BTreeMap<IpFamily, BTreeSet<Element>> = BTreeMap::new();
-        for (node_port, target) in targets.iter() {
-            let NodePort { family, protocol, address, .. } = node_port;
-            let map = PortMap { is_for_all_addresses: address.is_none(), family, protocol };
-            maps.entry(map).or_default().insert(map_element(node_port, target));
-            // A rule can compare two fields only by a set that has each value twice.
-            pods.entry(family).or_default().insert(Element::new(octets(target.ip()).repeat(2)));
-        }
-
-        let mut sets = Vec::new();
-        let mut elements = BTreeMap::new();
-        // The kernel cannot route a packet from ::1 to a pod. It refuses the connection, so that a client of
-        // `localhost` tries 127.0.0.1 at once.
-        let mut translations =
-            vec![Rule::new().ipv6().equals(Field::IPV6_DESTINATION, Ipv6Addr::LOCALHOST.octets()).accept()];
-        for (map, content) in maps {
-            sets.push(map.description());
-            translations.push(map.rule());
-            elements.insert(map.name(), content);
-        }
-        let mut masquerades = Vec::new();
-        for (family, content) in pods {
-            let name = format!("pods{}", digit(family));
-            sets.push(Set::new(name.clone(), vec![KeyField::address(family); 2]));
-            masquerades.extend(masquerade_rules(family, &name));
-            elements.insert(name, content);
-        }
-
-        let chains = chains(translations, masquerades, precedence);
-        let table =
-            Table { table_family: TableFamily::Inet, name: PORTS_TABLE, counters: Vec::new(), sets, chains };
-        Self { table, elements }
+/// Returns the table that leads the ports of the node to their `targets`.
+pub(super) fn table(targets: &Targets, precedence: Precedence) -> FilledTable {
+    let mut maps: BTreeMap<PortMap, BTreeSet<Element>> = BTreeMap::new();
+    let mut pods: BTreeMap<IpFamily, BTreeSet<Element>> = BTreeMap::new();
+    for (node_port, target) in targets.iter() {
+        let NodePort { family, protocol, address, .. } = node_port;
+        let map = PortMap { is_for_all_addresses: address.is_none(), family, protocol };
+        maps.entry(map).or_default().insert(map_element(node_port, target));
+        // A rule can compare two fields only by a set that has each value twice.
+        pods.entry(family).or_default().insert(Element::new(octets(target.ip()).repeat(2)));
     }
+
+    let mut sets = Vec::new();
+    let mut elements = BTreeMap::new();
+    // The kernel cannot route a packet from ::1 to a pod. It refuses the connection, so that a client of
+    // `localhost` tries 127.0.0.1 at once.
+    let mut translations =
+        vec![Rule::new().ipv6().equals(Field::IPV6_DESTINATION, Ipv6Addr::LOCALHOST.octets()).accept()];
+    for (map, content) in maps {
+        sets.push(map.description());
+        translations.push(map.rule());
+        elements.insert(map.name(), content);
+    }
+    let mut masquerades = Vec::new();
+    for (family, content) in pods {
+        let name = format!("pods{}", digit(family));
+        sets.push(Set::new(name.clone(), vec![KeyField::address(family); 2]));
+        masquerades.extend(masquerade_rules(family, &name));
+        elements.insert(name, content);
+    }
+
+    let chains = chains(translations, masquerades, precedence);
+    let skeleton =
+        Table { table_family: TableFamily::Inet, name: PORTS_TABLE, counters: Vec::new(), sets, chains };
+    FilledTable { skeleton, elements }
 }
 
 impl PortMap {

@@ -19,10 +19,10 @@ use std::net::IpAddr;
 use tokio::sync::watch;
 use weave_kernel::conntrack::{self, Tuple};
 use weave_kernel::names::Mac;
-use weave_kernel::nftables::{elements, list};
+use weave_kernel::nftables::{self, Drift, correct, drift, elements, remove_table};
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::flow_counters::set_name;
-use weave_nftables::{Batch, IpFamily, SetId, TableFamily, address_from, difference, kind};
+use weave_nftables::{FilledTable, IpFamily, SetId, TableFamily, address_from};
 use weave_proto::PeerName;
 use weave_proto::routes::Destination;
 use weave_routes::forwarding::{Forwarding, NextHop};
@@ -36,7 +36,7 @@ use super::state::{Route, TUNNEL_DEVICES};
 use super::{desired, ipv6};
 use crate::firewall::elements::ROUTES_TABLE;
 use crate::firewall::render::SkeletonInputs;
-use crate::firewall::render::exits::{Mark, MarkedExit, REFUSED, ROUTED_CONNECTION, RoutesTable};
+use crate::firewall::render::exits::{Mark, MarkedExit, REFUSED, ROUTED_CONNECTION, routes_table};
 use crate::spec::{NodeSpec, RoutesSpec};
 
 const DNS_PORT: u16 = 53;
@@ -44,7 +44,7 @@ const DNS_PORT: u16 = 53;
 /// The kernel's objects for a [`RoutesSpec`].
 #[derive(PartialEq, Eq)]
 struct Objects {
-    table: RoutesTable,
+    table: FilledTable,
     routing: PolicyRouting,
 }
 
@@ -77,7 +77,7 @@ impl Objects {
                 TUNNEL_DEVICES.into_iter().find(|&name| route.as_ref().and_then(Route::device) == Some(name));
             exits.insert(exit, MarkedExit { mark, device });
         }
-        Self { table: RoutesTable::new(&SkeletonInputs::new(spec), routes, &exits), routing }
+        Self { table: routes_table(&SkeletonInputs::new(spec), routes, &exits), routing }
     }
 }
 
@@ -129,10 +129,8 @@ impl Exits {
 
     /// Returns whether another program may have changed the table.
     pub(super) fn has_table_changed(&self, kernel: &Kernel) -> bool {
-        let is_right = |applied: &Objects| {
-            let changes = table_changes(&kernel.netfilter, &applied.table);
-            matches!(changes, Ok(TableChanges::Elements(batch)) if batch.is_empty())
-        };
+        let is_right =
+            |applied: &Objects| matches!(drift(&kernel.netfilter, &applied.table), Ok(Drift::None));
         self.applied.as_ref().is_some_and(|applied| !is_right(applied))
     }
 
@@ -171,11 +169,7 @@ impl Exits {
         if is_empty {
             self.applied = None;
             remove_routing(&kernel.rtnetlink, IpFamily::enabled(kernel.sysctls.has_ipv6()))?;
-            if has_table(&kernel.netfilter)? {
-                let mut batch = Batch::new();
-                batch.delete_table(TableFamily::Inet, ROUTES_TABLE);
-                commit(&kernel.netfilter, batch)?;
-            }
+            remove_table(&kernel.netfilter, TableFamily::Inet, ROUTES_TABLE)?;
             self.is_clean = true;
         }
         Ok(())
@@ -188,22 +182,15 @@ fn apply(kernel: &Kernel, wanted: &Objects, applied: Option<&Objects>) -> Result
         return Ok(());
     }
     let families = IpFamily::enabled(sysctls.has_ipv6());
-    match table_changes(netfilter, &wanted.table)? {
-        TableChanges::Elements(batch) => {
-            commit(netfilter, batch)?;
-            if applied.is_some_and(|applied| applied.routing == wanted.routing) {
-                return Ok(());
-            }
-        }
-        TableChanges::Skeleton => {
-            // A mark may stand for another exit node in the new table, so its old route must not get any packet.
-            wanted.routing.remove_other_routes(rtnetlink, families)?;
-            let mut batch = Batch::new();
-            batch.replace_table(&wanted.table.skeleton, |set| {
-                wanted.table.elements.get(set).into_iter().flatten()
-            });
-            commit(netfilter, batch)?;
-        }
+    let drift = drift(netfilter, &wanted.table)?;
+    let is_replaced = matches!(drift, Drift::Skeleton);
+    if is_replaced {
+        // A mark may stand for another exit node in the new table, so its old route must not get any packet.
+        wanted.routing.remove_other_routes(rtnetlink, families)?;
+    }
+    correct(netfilter, &wanted.table, drift)?;
+    if !is_replaced && applied.is_some_and(|applied| applied.routing == wanted.routing) {
+        return Ok(());
     }
     wanted.routing.install(rtnetlink, families)
 }
@@ -241,40 +228,6 @@ pub fn refused_interfaces() -> Result<Vec<(Mac, IpAddr)>, KernelError> {
     Ok(refused)
 }
 
-enum TableChanges {
-    /// The table must be replaced.
-    Skeleton,
-    /// These changes are enough. Unlike a replacement, they lose no packet that waits in a queue of netfilter.
-    Elements(Batch),
-}
-
-fn table_changes(netfilter: &Netlink, table: &RoutesTable) -> Result<TableChanges, KernelError> {
-    let mut found = Vec::new();
-    for kind in [kind::TABLE, kind::SET, kind::CHAIN, kind::RULE] {
-        found.extend(list(netfilter, kind, TableFamily::Inet, &[ROUTES_TABLE])?);
-    }
-    if difference(&table.skeleton.objects(), &found).is_some() {
-        return Ok(TableChanges::Skeleton);
-    }
-
-    let mut batch = Batch::new();
-    for (set, wanted) in &table.elements {
-        let id = SetId { table_family: TableFamily::Inet, table: ROUTES_TABLE, set };
-        let found = elements(netfilter, id)?;
-        batch.remove_elements(id, found.difference(wanted));
-        batch.add_elements(id, wanted.difference(&found));
-    }
-    Ok(TableChanges::Elements(batch))
-}
-
 fn has_table(netfilter: &Netlink) -> Result<bool, KernelError> {
-    Ok(!list(netfilter, kind::TABLE, TableFamily::Inet, &[ROUTES_TABLE])?.is_empty())
-}
-
-fn commit(netfilter: &Netlink, batch: Batch) -> Result<(), KernelError> {
-    if batch.is_empty() {
-        return Ok(());
-    }
-    let step = format!("change the nftables table {ROUTES_TABLE}");
-    netfilter.transaction(&batch.finish()).map_err(|error| KernelError::Step { step, error })
+    nftables::has_table(netfilter, TableFamily::Inet, ROUTES_TABLE)
 }

@@ -15,9 +15,10 @@ use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 use weave_kernel::Netlink;
+use weave_kernel::nftables::{reconcile, remove_table};
 use weave_kernel::queue::{HeldPacket, PacketQueue, QueueEvent};
 use weave_nftables::{
-    BaseHook, Batch, Chain, Element, Hook, IpFamily, KeyField, Rule, Set, SetId, Table, TableFamily, octets,
+    BaseHook, Chain, Element, FilledTable, Hook, IpFamily, KeyField, Rule, Set, Table, TableFamily, octets,
 };
 use weave_os::sync::lock;
 use weave_reporting::notes::{Notes, ProblemKind};
@@ -161,36 +162,14 @@ fn report_lost_packets(notes: &Notes, error: &io::Error) {
 impl HoldTable {
     fn create() -> io::Result<Self> {
         let netfilter = Netlink::open_netfilter().map_err(io::Error::other)?;
-        let table = Self {
+        let mut table = Self {
             netfilter,
             sources: BTreeMap::new(),
             in_kernel: BTreeSet::new(),
             last_used: Instant::now(),
         };
-        table.write_table()?;
+        table.write()?;
         Ok(table)
-    }
-
-    /// Writes the table with empty sets.
-    fn write_table(&self) -> io::Result<()> {
-        let mut sets = Vec::new();
-        let mut rules = Vec::new();
-        for (family, set) in SETS {
-            sets.push(Set::new(set, vec![KeyField::address(family)]));
-            rules.push(Rule::new().ip(family).within([family.source()], set).queue(QUEUE));
-        }
-
-        let hook = Some(BaseHook::filter(Hook::Prerouting, PRIORITY));
-        let table = Table {
-            table_family: TableFamily::Inet,
-            name: HOLD_TABLE,
-            counters: Vec::new(),
-            sets,
-            chains: vec![Chain { name: "prerouting".into(), hook, rules }],
-        };
-        let mut batch = Batch::new();
-        batch.replace_table(&table, |_| []);
-        self.netfilter.transaction(&batch.finish())
     }
 
     /// Holds the packets from these addresses, and schedules the release of all others.
@@ -204,16 +183,7 @@ impl HoldTable {
         for &address in addresses {
             self.sources.entry(address).or_default().release = Release::Pending;
         }
-        if addresses.is_subset(&self.in_kernel) {
-            return Ok(());
-        }
-        if let Err(error) = self.write_sets() {
-            // Another program may have deleted or changed the table.
-            tracing::debug!(%error, table = HOLD_TABLE, "replacing a table after a failed change");
-            self.write_table()?;
-            self.write_sets()?;
-        }
-        Ok(())
+        if addresses.is_subset(&self.in_kernel) { Ok(()) } else { self.write() }
     }
 
     /// Handles a new packet, if there is one, and releases those that are due.
@@ -248,35 +218,45 @@ impl HoldTable {
                 result = result.and(released);
             }
         }
-        let written = if self.sources.len() < count_before { self.write_sets() } else { Ok(()) };
+        let written = if self.sources.len() < count_before { self.write() } else { Ok(()) };
         result.and(written)
     }
 
-    fn write_sets(&mut self) -> io::Result<()> {
+    fn write(&mut self) -> io::Result<()> {
         self.in_kernel.clear();
-        let mut batch = Batch::new();
-        for (family, set) in SETS {
-            let id = SetId { table_family: TableFamily::Inet, table: HOLD_TABLE, set };
-            let addresses = self.sources.keys().filter(|&&address| IpFamily::of(address) == family);
-            let elements: Vec<_> = addresses.map(|&address| Element::new(octets(address))).collect();
-            batch.clear_set(id);
-            batch.add_elements(id, &elements);
-        }
-        self.netfilter.transaction(&batch.finish())?;
-        self.in_kernel = self.sources.keys().copied().collect();
+        let addresses = self.sources.keys().copied().collect();
+        reconcile(&self.netfilter, &table(&addresses)).map_err(io::Error::other)?;
+        self.in_kernel = addresses;
         Ok(())
     }
 }
 
 impl Drop for HoldTable {
     fn drop(&mut self) {
-        let mut batch = Batch::new();
-        batch.delete_table_if_exists(TableFamily::Inet, HOLD_TABLE);
         // A table that stays has no effect, because the kernel skips a queue without a reader.
-        if let Err(error) = self.netfilter.transaction(&batch.finish()) {
+        if let Err(error) = remove_table(&self.netfilter, TableFamily::Inet, HOLD_TABLE) {
             tracing::debug!(%error, table = HOLD_TABLE, "cannot remove a temporary table");
         }
     }
+}
+
+/// Returns the table that queues the packets from these addresses.
+fn table(addresses: &BTreeSet<IpAddr>) -> FilledTable {
+    let mut sets = Vec::new();
+    let mut rules = Vec::new();
+    let mut elements = BTreeMap::new();
+    for (family, set) in SETS {
+        sets.push(Set::new(set, vec![KeyField::address(family)]));
+        rules.push(Rule::new().ip(family).within([family.source()], set).queue(QUEUE));
+        let of_family = addresses.iter().filter(|&&address| IpFamily::of(address) == family);
+        elements.insert(set.to_owned(), of_family.map(|&address| Element::new(octets(address))).collect());
+    }
+
+    let hook = Some(BaseHook::filter(Hook::Prerouting, PRIORITY));
+    let chains = vec![Chain { name: "prerouting".into(), hook, rules }];
+    let skeleton =
+        Table { table_family: TableFamily::Inet, name: HOLD_TABLE, counters: Vec::new(), sets, chains };
+    FilledTable { skeleton, elements }
 }
 
 /// Returns the source address in a packet's header of IPv4 or IPv6.

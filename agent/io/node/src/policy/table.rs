@@ -13,10 +13,8 @@ use std::sync::Arc;
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use weave_kernel::Netlink;
-use weave_kernel::nftables::{elements, list};
-use weave_nftables::{
-    Batch, Element, IpFamily, Object, TableFamily, address_from, difference as first_mismatch, kind,
-};
+use weave_kernel::nftables::{Drift, drift_by_set, elements, has_table};
+use weave_nftables::{Batch, Element, IpFamily, TableFamily, address_from};
 use weave_policy::{Compiler, Connection, Direction, Opening, Protocol, Ruleset, nftables};
 use weave_proto::{Ipv6Range, Names};
 
@@ -180,9 +178,7 @@ impl PolicyTable {
     }
 
     fn has_table(&self, table_family: TableFamily) -> io::Result<bool> {
-        let tables =
-            list(&self.netfilter, kind::TABLE, table_family, &[POLICY_TABLE]).map_err(io::Error::other)?;
-        Ok(!tables.is_empty())
+        has_table(&self.netfilter, table_family, POLICY_TABLE).map_err(io::Error::other)
     }
 
     /// Drops all multicast until the next [`Self::apply`], unless the kernel has policies for it.
@@ -282,22 +278,10 @@ impl PolicyTable {
     }
 
     fn has_content(&self, ruleset: &Ruleset, table_family: TableFamily) -> io::Result<bool> {
-        let mut found: Vec<Object> = Vec::new();
-        for kind in [kind::TABLE, kind::COUNTER, kind::SET, kind::CHAIN, kind::RULE] {
-            found.extend(
-                list(&self.netfilter, kind, table_family, &[POLICY_TABLE]).map_err(io::Error::other)?,
-            );
-        }
-        if first_mismatch(&nftables::table(ruleset, table_family).objects(), &found).is_some() {
-            return Ok(false);
-        }
-
-        for (set, elements) in nftables::all_elements(ruleset, table_family) {
-            if self.elements(table_family, &set)? != elements.into_iter().collect() {
-                return Ok(false);
-            }
-        }
-        Ok(true)
+        let sets = nftables::all_elements(ruleset, table_family)
+            .map(|(set, elements)| (set, BTreeSet::from_iter(elements)));
+        let drift = drift_by_set(&self.netfilter, &nftables::table(ruleset, table_family), sets);
+        Ok(matches!(drift.map_err(io::Error::other)?, Drift::None))
     }
 
     fn elements(&self, table_family: TableFamily, set: &str) -> io::Result<BTreeSet<Element>> {

@@ -19,8 +19,8 @@ use std::time::Duration;
 use weave_nftables::flow_counters::{self, TEST_MAC, set_name};
 use weave_nftables::uapi::{NF_IP_PRI_NAT_DST, NF_IP_PRI_NAT_SRC, NF_IP_PRI_RAW, RTN_LOCAL};
 use weave_nftables::{
-    BaseHook, Chain, Element, Field, Hook, IpFamily, KeyField, Layer, Rule, Set, Table, TableFamily, Verdict,
-    octets,
+    BaseHook, Chain, Element, Field, FilledTable, Hook, IpFamily, KeyField, Layer, Rule, Set, Table,
+    TableFamily, Verdict, octets,
 };
 use weave_proto::routes::{Destination, Route};
 use weave_proto::{Cidr, PeerName};
@@ -120,33 +120,25 @@ pub(crate) struct MarkedExit {
     pub(crate) device: Option<&'static str>,
 }
 
-/// The table with the elements of its sets.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct RoutesTable {
-    pub(crate) skeleton: Table,
-    pub(crate) elements: BTreeMap<String, BTreeSet<Element>>,
-}
-
-impl RoutesTable {
-    pub(crate) fn new(
-        inputs: &SkeletonInputs,
-        spec: &RoutesSpec,
-        exits: &BTreeMap<PeerName, MarkedExit>,
-    ) -> Self {
-        let builder = Builder { inputs, families: inputs.families(), spec, exits };
-        let (mut sets, elements): (Vec<_>, Vec<_>) = builder.sets().into_iter().unzip();
-        let elements = sets.iter().map(|set| set.name.to_string()).zip(elements).collect();
-        for &PodFamily { ip, .. } in &builder.families {
-            let set = Set::new(set_name(REFUSED, ip), vec![KeyField::Mac, KeyField::address(ip)]);
-            sets.push(Set { size: Some(MAX_REFUSED), lifetime: Some(REFUSED_LIFETIME), ..set });
-        }
-        let mut chains = builder.arriving_chains();
-        chains.extend(builder.classifying_chains());
-        chains.extend(builder.leaving_chains());
-        let skeleton =
-            Table { table_family: TableFamily::Inet, name: ROUTES_TABLE, counters: Vec::new(), sets, chains };
-        Self { skeleton, elements }
+/// Returns the table.
+pub(crate) fn routes_table(
+    inputs: &SkeletonInputs,
+    spec: &RoutesSpec,
+    exits: &BTreeMap<PeerName, MarkedExit>,
+) -> FilledTable {
+    let builder = Builder { inputs, families: inputs.families(), spec, exits };
+    let (mut sets, elements): (Vec<_>, Vec<_>) = builder.sets().into_iter().unzip();
+    let elements = sets.iter().map(|set| set.name.to_string()).zip(elements).collect();
+    for &PodFamily { ip, .. } in &builder.families {
+        let set = Set::new(set_name(REFUSED, ip), vec![KeyField::Mac, KeyField::address(ip)]);
+        sets.push(Set { size: Some(MAX_REFUSED), lifetime: Some(REFUSED_LIFETIME), ..set });
     }
+    let mut chains = builder.arriving_chains();
+    chains.extend(builder.classifying_chains());
+    chains.extend(builder.leaving_chains());
+    let skeleton =
+        Table { table_family: TableFamily::Inet, name: ROUTES_TABLE, counters: Vec::new(), sets, chains };
+    FilledTable { skeleton, elements }
 }
 
 struct Builder<'a> {
