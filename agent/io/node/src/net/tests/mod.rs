@@ -1,5 +1,6 @@
 //! Tests in real network namespaces. They check the result with `ip`, `bridge` and `nft`.
 
+mod all_features;
 mod apply;
 mod foreign;
 mod guard;

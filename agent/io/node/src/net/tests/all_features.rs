@@ -1,0 +1,161 @@
+//! Compares the tables and routing rules of a node that has every feature on with `all_features.nft`.
+//!
+//! After a change of the rules, run this test with `WEAVE_UPDATE_DOCS=1`, and review the difference.
+
+use std::collections::BTreeSet;
+use std::fmt::Write as _;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use weave_policy::{Chain, ChainRule, ChainVerdict, Condition, Direction, Elements, Ruleset};
+use weave_proto::Ipv6Prefix;
+use weave_proto::local::cni::{HostPorts, PortMapping, PortProtocol};
+use weave_proto::local::migration::{OldNetwork, OldNetworkKind};
+use weave_proto::routes::{ExitNode, Route};
+use weave_reporting::notes::Notes;
+use weave_routes::RouteList;
+use weave_routes::forwarding::{Forwarding, NextHop, Selection};
+
+use super::lab::*;
+use crate::host_ports::{HostPortTable, Precedence};
+use crate::policy::PacketHold;
+use crate::policy::table::PolicyTable;
+use crate::spec::{HostOptions, NodeSpec, RoutesSpec};
+
+const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/net/tests/all_features.nft");
+const POD: Ipv4Addr = Ipv4Addr::new(10, 33, 0, 2);
+
+fn node_spec() -> NodeSpec {
+    let prefix: Ipv6Prefix = "fd77::/64".parse().unwrap();
+    let options = HostOptions {
+        ipv6: prefix.range(cidr("10.32.0.0/12"), None),
+        is_gateway: false,
+        forwards_all: false,
+        serves_dns: true,
+        has_flow_log: true,
+        keep_client_addresses: false,
+        no_masquerade: vec![cidr("172.16.0.0/16")],
+        translations: Some([].into()),
+        tcp_port: Some(443),
+        http_ports: [6782].into(),
+        multicast_rate: 1000.try_into().ok(),
+        old_network: Some(OldNetwork { kind: OldNetworkKind::Flannel, range: cidr("10.244.0.0/16") }),
+        ..HostOptions::default()
+    };
+    NodeSpec { peers: vec![route_to(2)], options, ..spec(1) }
+}
+
+/// The node sends its pod's packets to other networks through node 2, and is the exit node for a LAN.
+fn routes() -> RoutesSpec {
+    let route = |to: &str, exit: u8| Route {
+        to: to.parse().unwrap(),
+        via: vec![ExitNode { node: format!("node{exit}"), peer: Some(name(exit)) }],
+        from: Vec::new(),
+        except: Vec::new(),
+    };
+    let served = route("192.168.7.0/24", 1);
+    let routes = RouteList::new(vec![served.clone(), route("default", 2)]).unwrap();
+    let forwarding = Forwarding {
+        pods: [(POD.into(), Some(Selection::new(&routes, Some("shop"))))].into(),
+        hops: vec![NextHop::Local, NextHop::Exit(name(2))],
+        pod_cidrs: node_spec().pod_ranges().collect(),
+        routes,
+    };
+    RoutesSpec { forwarding, served: vec![served], ..RoutesSpec::default() }
+}
+
+/// The pod accepts no connection, and may connect only to a domain name.
+fn policies() -> Ruleset {
+    let deny = ChainRule { conditions: Vec::new(), verdict: ChainVerdict::Deny };
+    let conditions = vec![Condition::Domain("names".to_owned())];
+    let egress = vec![ChainRule { conditions, verdict: ChainVerdict::Allow }, deny.clone()];
+    let patterns = Arc::new(BTreeSet::from(["example.com".parse().unwrap()]));
+    let NodeSpec { mesh_range, options, .. } = node_spec();
+    Ruleset {
+        egress: [(POD, "from_pod".to_owned())].into(),
+        ingress: [(POD, "to_pod".to_owned())].into(),
+        chains: [
+            ("from_pod".to_owned(), Arc::new(Chain { direction: Direction::Egress, rules: egress })),
+            ("to_pod".to_owned(), Arc::new(Chain { direction: Direction::Ingress, rules: vec![deny] })),
+        ]
+        .into(),
+        sets: [("names".to_owned(), Elements::Domains(Arc::clone(&patterns)))].into(),
+        domain_sets: [(POD, [("names".into(), patterns)].into())].into(),
+        resolvers: [ip("192.168.77.53")].into(),
+        ipv6: options.ipv6,
+        multicast_range: Some(mesh_range),
+        ..Ruleset::default()
+    }
+}
+
+fn host_ports() -> Vec<HostPorts> {
+    let mapping = PortMapping {
+        protocol: PortProtocol::Tcp,
+        host_address: None,
+        host_port: 8080,
+        container_port: 80,
+        count: 1,
+    };
+    vec![HostPorts { addresses: vec![POD.into()], mappings: vec![mapping] }]
+}
+
+/// Lists all tables in the order of their names, without the elements of their sets.
+fn tables(host: &Host) -> String {
+    let listed = host.run("nft list tables");
+    let names: BTreeSet<_> = listed.lines().filter(|table| !table.contains("weave_probe")).collect();
+    names.into_iter().map(|table| host.run(&format!("nft --terse --stateless list {table}"))).collect()
+}
+
+/// Removes the rules that queue packets. nft would need the module `nft_queue` to load them, which the agent does not.
+fn without_queues(listing: &str) -> String {
+    listing.split_inclusive('\n').filter(|line| !line.contains("queue ")).collect()
+}
+
+/// Lists the routing rules and the agent's routing tables, as comments.
+fn routing(host: &Host) -> String {
+    let mut text = String::new();
+    for family in ["-4", "-6"] {
+        let rules = host.run(&format!("ip {family} rule"));
+        let routes = host.run(&format!("ip {family} route show table all proto 87"));
+        let routes: BTreeSet<_> = routes.lines().filter(|route| route.contains(" table ")).collect();
+        for line in rules.lines().chain(routes) {
+            writeln!(text, "# {}", Vec::from_iter(line.split_whitespace()).join(" ")).unwrap();
+        }
+    }
+    text
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn node_with_every_feature_matches_the_golden_listing() {
+    let _lab = lab();
+    let host = Host::new();
+    // A new namespace inherits the machine's setting, and a router needs no table for transit.
+    host.shell("echo 0 > /proc/sys/net/ipv4/ip_forward");
+    let node = host.node();
+    apply(&node, node_spec());
+    block_on(node.set_routes(routes())).unwrap();
+    block_on(node.wait_applied()).unwrap();
+    let hold = PacketHold::default();
+    host.inside(|| {
+        PolicyTable::open().unwrap().apply(&policies()).unwrap();
+        let ports = HostPortTable::open(Precedence::Pods, Notes::default()).unwrap();
+        block_on(ports.set(host_ports())).unwrap();
+        hold.set(&[POD.into()].into(), Duration::ZERO, &Notes::default()).unwrap();
+    });
+
+    let (routing, listed) = (routing(&host), tables(&host));
+    if std::env::var_os("WEAVE_UPDATE_DOCS").is_some() {
+        std::fs::write(GOLDEN, format!("{routing}{listed}")).unwrap();
+    }
+
+    // Each version of nft has its own notation, so the same program lists both sides.
+    let golden = std::fs::read_to_string(GOLDEN).unwrap();
+    let reference = Host::new();
+    reference.shell(&format!("nft -f - <<'end'\n{}\nend", without_queues(&golden)));
+    assert_same(&tables(&reference), &without_queues(&listed));
+    assert_eq!(listed.matches("queue ").count(), golden.matches("queue ").count());
+    let comments: String = golden.split_inclusive('\n').filter(|line| line.starts_with('#')).collect();
+    assert_same(&comments, &routing);
+}
