@@ -12,7 +12,7 @@ use std::net::Ipv4Addr;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use rustix::io::Errno;
 use weave_kernel::{Netlink, conntrack, errno};
-use weave_nftables::{BaseHook, Batch, Field, Hook, KeyField, Rule, Set, SourcePorts, Table, TableFamily};
+use weave_nftables::{Batch, Field, KeyField, Rule, Set, SourcePorts, Table, TableFamily, packet_path};
 use weave_node::net;
 
 use self::probes::{
@@ -87,8 +87,8 @@ impl Feature {
 fn required_features(node: &Node) -> Vec<Feature> {
     use TableFamily::{Bridge, Inet};
 
-    let filter = BaseHook::filter(Hook::Prerouting, 0);
-    let nat = BaseHook::nat(Hook::Postrouting, 0);
+    let filter = packet_path::GUARD.hook;
+    let nat = packet_path::MASQUERADE.hook;
     let from_port = Rule::new().has_prefix(Field::INPUT_NAME, node.names.port_prefix);
     let source_nat = Rule::new().source_nat(Ipv4Addr::LOCALHOST.into());
     let masquerade = Rule::new().masquerade(SourcePorts::Keep);

@@ -26,6 +26,7 @@ use rustix::io::Errno;
 use weave_kernel::netlink::route::{family_of, invalid_route, ip_of, output_index_of, route_query};
 use weave_kernel::uapi::{RT_TABLE_LOCAL, RTAX_MTU};
 use weave_kernel::{ChangeRequest, KernelError, Netlink, errno};
+use weave_nftables::packet_path::{FIRST_POD_TABLE, POD_RULE_PRIORITY};
 use weave_proto::addr::family_bits;
 use weave_proto::ipv6::IPV6_MIN_MTU;
 use weave_proto::local::cni::Route;
@@ -34,14 +35,6 @@ use weave_proto::{Cidr, Ipv6Range};
 
 use super::is_attached_interface;
 use super::plan::{PodPlan, additional_routes, default_destination};
-
-/// The number of an interface's own routing table is this plus the interface's index. Operators and other
-/// plugins use much lower numbers.
-const FIRST_TABLE: u32 = 678_400;
-
-/// The priority of the rules that select these tables. The rule for the main table has 32766, so it comes
-/// later.
-const RULE_PRIORITY: u32 = 6784;
 
 /// The destinations of multicast and broadcast in IPv4. Without a route of their own, they follow a pod's
 /// default route.
@@ -134,11 +127,11 @@ fn own_table(plan: &PodPlan, index: u32) -> Result<[ChangeRequest; 2], KernelErr
     let gateway = plan.gateway;
     let default = Route { dst: default_destination(gateway), gw: Some(gateway) };
     let in_own_table =
-        create(plan, &default, |message| on_link(message, index).table_id(FIRST_TABLE + index))?;
+        create(plan, &default, |message| on_link(message, index).table_id(FIRST_POD_TABLE + index))?;
 
     let mut rule = rule_from(plan.address);
     rule.header.action = RuleAction::ToTable;
-    rule.attributes.push(RuleAttribute::Table(FIRST_TABLE + index));
+    rule.attributes.push(RuleAttribute::Table(FIRST_POD_TABLE + index));
     let step = format!("route packets from {} through {}", plan.address, plan.interface);
     Ok([in_own_table, ChangeRequest::create(step, RouteNetlinkMessage::NewRule(rule))])
 }
@@ -251,7 +244,7 @@ fn rule_from(address: IpAddr) -> RuleMessage {
     let mut rule = RuleMessage::default();
     rule.header.family = family_of(address);
     rule.header.src_len = family_bits(address);
-    rule.attributes = vec![RuleAttribute::Source(address), RuleAttribute::Priority(RULE_PRIORITY)];
+    rule.attributes = vec![RuleAttribute::Source(address), RuleAttribute::Priority(POD_RULE_PRIORITY)];
     rule
 }
 

@@ -30,6 +30,7 @@ mod expression;
 pub mod flow_counters;
 mod message;
 mod object;
+pub mod packet_path;
 mod set;
 mod table;
 mod trace;

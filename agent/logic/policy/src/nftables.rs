@@ -27,8 +27,10 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use weave_nftables::flow_counters::{self, Packets};
-use weave_nftables::uapi::{IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP, NF_IP_PRI_FILTER};
-use weave_nftables::{Chain, Element, Field, IpFamily, KeyField, Set, SetId, Table, TableFamily};
+use weave_nftables::uapi::{IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP};
+use weave_nftables::{
+    Chain, Element, Field, IpFamily, KeyField, Set, SetId, Table, TableFamily, packet_path,
+};
 
 use self::chains::inet_chains;
 use self::compiled::{compiled_elements, kernel_chain, kernel_sets};
@@ -43,22 +45,18 @@ mod multicast;
 mod multicast_blocks;
 
 pub use changes::{difference, drop_all_ipv6, drop_all_multicast, replacement};
-pub use domains::{DNS_PORT, DNS_QUEUE, HEARTBEAT_ADDRESS, HEARTBEAT_LIFETIME, add_openings, queue_probe};
+pub use domains::{DNS_PORT, HEARTBEAT_ADDRESS, HEARTBEAT_LIFETIME, add_openings, queue_probe};
 pub use elements::range_element;
 pub use weave_nftables::flow_counters::set_name;
+pub use weave_nftables::packet_path::DNS_QUEUE;
 
 /// The name of both tables.
-pub const TABLE: &str = "weave_policy";
+pub const TABLE: &str = packet_path::POLICY_TABLE;
 
 const PORT: Field = Field::DESTINATION_PORT;
 
-/// The conntrack label of open connections that a change of the policies has forbidden. It is the highest of
-/// the 128 bits, because other programs use labels from bit 0 upwards.
-pub const FORBIDDEN: [u8; 16] = (1_u128 << 127).to_ne_bytes();
-/// The usual priority of filters. Both hooks are after the translation of destination addresses and before
-/// that of source addresses, whatever the priority. Other filters can be earlier or later: a packet must pass
-/// all of them.
-const PRIORITY: i32 = NF_IP_PRI_FILTER;
+/// The conntrack labels of open connections that a change of the policies has forbidden.
+pub const FORBIDDEN: [u8; 16] = (1_u128 << packet_path::FORBIDDEN_LABEL).to_ne_bytes();
 /// How long a denied connection stays listed after its last packet.
 const DENIAL_LIFETIME: Duration = Duration::from_secs(300);
 /// Most denied connections that are listed per direction. Further ones are dropped without being listed.

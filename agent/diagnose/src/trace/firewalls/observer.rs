@@ -5,27 +5,21 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
-use weave_nftables::{
-    BaseHook, Chain, Field, Hook, Layer, Rule, Table, TableFamily, TraceEvent, address_from, octets,
-};
+use weave_nftables::packet_path::{self, Stage, TRACE_TABLE};
+use weave_nftables::{Field, Layer, Rule, Table, TableFamily, TraceEvent, address_from, octets};
 use weave_proto::peer::trace::{FirewallReport, FirewallRule, PacketContent, PacketOutcome};
 
 use crate::trace::packet::TestPacket;
 
-const TABLE: &str = "weave_trace";
-/// The chains that mark packets. A reply to a masqueraded packet gets its real destination only before
-/// `forward` and `input`.
-const MARKING_CHAINS: [(&str, Hook); 4] = [
-    ("prerouting", Hook::Prerouting),
-    ("output", Hook::Output),
-    ("forward", Hook::Forward),
-    ("input", Hook::Input),
+/// The chains that mark packets.
+const MARKING_CHAINS: [Stage; 4] = [
+    packet_path::TRACE_ARRIVING,
+    packet_path::TRACE_OUTPUT,
+    packet_path::TRACE_FORWARD,
+    packet_path::TRACE_INPUT,
 ];
 /// The chains that a packet reaches after all others.
-const LAST_CHAINS: [(&str, Hook); 2] = [("left", Hook::Postrouting), ("delivered", Hook::Input)];
-/// The last chains have this priority, and the marking chains its negative. Other programs use -450 to 300,
-/// so theirs run in between.
-const OUTER_PRIORITY: i32 = 10_000;
+const LAST_CHAINS: [Stage; 2] = [packet_path::TRACE_LEFT, packet_path::TRACE_DELIVERED];
 
 /// The most packets per second that each rule marks. A member's query could match a busy connection, and
 /// cause a flood of reports.
@@ -135,18 +129,11 @@ impl Observer {
     /// Returns the table that marks the packet and its reply, and that sees them last.
     pub(super) fn table(&self) -> Table {
         let rules = vec![self.packet.marking_rule(), self.reply.marking_rule()];
-        let mut chains = Vec::new();
-        for (name, hook) in MARKING_CHAINS {
-            let hook = Some(BaseHook::filter(hook, -OUTER_PRIORITY));
-            chains.push(Chain { name: name.into(), hook, rules: rules.clone() });
-        }
-        for (name, hook) in LAST_CHAINS {
-            let hook = Some(BaseHook::filter(hook, OUTER_PRIORITY));
-            chains.push(Chain { name: name.into(), hook, rules: Vec::new() });
-        }
+        let mut chains = Vec::from(MARKING_CHAINS.map(|stage| stage.chain(rules.clone())));
+        chains.extend(LAST_CHAINS.map(|stage| stage.chain(Vec::new())));
 
         let table_family = self.ip.table_family;
-        Table { table_family, name: TABLE, counters: Vec::new(), sets: Vec::new(), chains }
+        Table { table_family, name: TRACE_TABLE, counters: Vec::new(), sets: Vec::new(), chains }
     }
 
     pub(super) fn handle_event(&mut self, event: TraceEvent) {
@@ -156,7 +143,7 @@ impl Observer {
 
         let outcome = if is_dropped {
             PacketOutcome::Dropped(FirewallRule { family: table_family.into(), table, chain, handle: rule })
-        } else if table == TABLE && LAST_CHAINS.iter().any(|(last, _)| *last == chain) {
+        } else if table == TRACE_TABLE && LAST_CHAINS.iter().any(|last| last.name == chain) {
             PacketOutcome::Passed
         } else {
             // The packet counts as lost until a later event shows more.

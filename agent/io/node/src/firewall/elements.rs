@@ -9,22 +9,13 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use weave_kernel::names::Mac;
+pub use weave_nftables::packet_path::{HOLD_TABLE, POLICY_TABLE, PORTS_TABLE, ROUTES_TABLE, TABLE};
 use weave_nftables::{Batch, Element as RawElement, TableFamily, Verdict, octets};
 use weave_proto::Ipv6Range;
 
 pub(crate) use self::set::Feature;
 pub use self::set::Set;
 
-/// The name of both tables.
-pub const TABLE: &str = "weave";
-/// The name of the inet table with the compiled network policies ([`crate::policy`]).
-pub const POLICY_TABLE: &str = weave_policy::nftables::TABLE;
-/// The name of the inet table that delays the first packets of containers.
-pub const HOLD_TABLE: &str = "weave_hold";
-/// The name of the inet table with the host ports of pods ([`crate::host_ports`]).
-pub const PORTS_TABLE: &str = "weave_ports";
-/// The name of the inet table that marks the packets of routes through other nodes.
-pub const ROUTES_TABLE: &str = "weave_routes";
 /// The table families of both tables.
 pub const TABLE_FAMILIES: [TableFamily; 2] = [TableFamily::Inet, TableFamily::Bridge];
 /// The prefix of the names of the VXLAN and TUN devices.

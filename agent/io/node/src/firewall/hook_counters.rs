@@ -15,17 +15,13 @@ use std::time::{Duration, Instant};
 
 use weave_kernel::Netlink;
 use weave_kernel::nftables::{count_of, list};
-use weave_nftables::uapi::NF_IP_PRI_NAT_SRC;
+pub(crate) use weave_nftables::packet_path::{CHECK_TABLE, DOCTOR_TABLE, PROBE_TABLE};
 use weave_nftables::{
-    BaseHook, Batch, Chain, Element, Field, Hook, IpFamily, Rule, Table, TableFamily, kind, octets,
+    BaseHook, Batch, Chain, Element, Field, IpFamily, Rule, Table, TableFamily, kind, octets, packet_path,
 };
 
 use super::elements::HOLD_TABLE;
 
-/// The tables of the reconciler, of `weave check` and of `weave doctor`, which may test at the same time.
-pub(crate) const PROBE_TABLE: &str = "weave_probe";
-pub(crate) const CHECK_TABLE: &str = "weave_check";
-pub(crate) const DOCTOR_TABLE: &str = "weave_doctor";
 /// The protocol of forwarded test packets: a number for experiments (RFC 3692).
 pub(crate) const PROTOCOL: u8 = 253;
 /// The content of all test packets.
@@ -36,11 +32,6 @@ const COUNTERS: [CounterPair; 3] = [
     CounterPair { early: "early1", late: "late1" },
     CounterPair { early: "early2", late: "late2" },
 ];
-/// A priority before the chains of other programs.
-const FIRST: i32 = -500;
-/// A priority after their filters. It precedes address translation, where the flow log would count the
-/// packet.
-const AFTER_FILTERS: i32 = NF_IP_PRI_NAT_SRC - 1;
 /// Longest time to wait for a packet that does not leave the machine.
 const TIMEOUT: Duration = Duration::from_millis(500);
 /// Time between two reads of the counters.
@@ -74,12 +65,8 @@ impl HookTest {
     /// Returns the hooks of the chains before and after those of other programs.
     const fn hooks(&self) -> (BaseHook, BaseHook) {
         match self {
-            Self::Forward(_) => {
-                (BaseHook::filter(Hook::Forward, FIRST), BaseHook::filter(Hook::Postrouting, FIRST))
-            }
-            Self::Input(_) => {
-                (BaseHook::filter(Hook::Input, FIRST), BaseHook::filter(Hook::Input, AFTER_FILTERS))
-            }
+            Self::Forward(_) => (packet_path::PROBE_FORWARD.hook, packet_path::PROBE_FORWARDED.hook),
+            Self::Input(_) => (packet_path::PROBE_INPUT.hook, packet_path::PROBE_DELIVERED.hook),
         }
     }
 }

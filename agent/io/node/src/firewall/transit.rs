@@ -4,21 +4,17 @@
 //! *Transit* packets neither come from nor go to a device of the overlay. The table is separate from `inet weave`,
 //! because it changes with the devices of other programs.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use weave_kernel::names::routed_devices;
 use weave_kernel::nftables::{Drift, drift, has_table, reconcile, remove_table};
 use weave_kernel::{KernelError, Netlink};
+use weave_nftables::packet_path::{TRANSIT, TRANSIT_TABLE};
 use weave_nftables::uapi::PACKET_HOST;
-use weave_nftables::{BaseHook, Chain, Field, FilledTable, Hook, IpFamily, Rule, Table, TableFamily};
+use weave_nftables::{Field, FilledTable, IpFamily, Rule, Table, TableFamily};
 use weave_proto::Names;
 
 use super::elements::device;
-
-pub(crate) const TRANSIT_TABLE: &str = "weave_transit";
-/// Before the filters of other programs, which never saw these packets while the node did not forward.
-const PRIORITY: i32 = -400;
 
 /// Which transit packets pass. Devices are matched by name, so that a saved ruleset also loads without them. An
 /// unknown name gets nothing through, because a device may be renamed while the agent is stopped.
@@ -74,13 +70,12 @@ impl TransitFilter {
             }
         }
 
-        let hook = Some(BaseHook::filter(Hook::Forward, PRIORITY));
         let skeleton = Table {
             table_family: TableFamily::Inet,
             name: TRANSIT_TABLE,
             counters: Vec::new(),
             sets: Vec::new(),
-            chains: vec![Chain { name: Cow::Borrowed("forward"), hook, rules }],
+            chains: vec![TRANSIT.chain(rules)],
         };
         FilledTable { skeleton, elements: BTreeMap::new() }
     }

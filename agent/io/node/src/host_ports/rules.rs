@@ -14,20 +14,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use weave_nftables::uapi::{
-    IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP, NF_IP_PRI_NAT_DST, NF_IP_PRI_NAT_SRC, RTN_LOCAL,
-};
+use weave_nftables::uapi::{IPPROTO_SCTP, IPPROTO_TCP, IPPROTO_UDP, RTN_LOCAL};
 use weave_nftables::{
-    BaseHook, Chain, Element, Field, FilledTable, Hook, IpFamily, KeyField, MapValue, Rule, Set, SourcePorts,
-    Table, TableFamily, octets,
+    Chain, Element, Field, FilledTable, IpFamily, KeyField, MapValue, Rule, Set, SourcePorts, Table,
+    TableFamily, octets, packet_path,
 };
 use weave_proto::local::cni::PortProtocol;
 
 use super::targets::{NodePort, Targets};
 use crate::firewall::elements::{PORTS_TABLE, join};
 
-/// After the source NAT of the agent's main table and of other programs, which is as good if it applies.
-const SNAT_PRIORITY: i32 = NF_IP_PRI_NAT_SRC + 1;
 const HOST_PORTS: &str = "host_ports";
 const LOOPBACK_BITS: u8 = 8;
 
@@ -133,17 +129,18 @@ fn masquerade_rules(family: IpFamily, pods: &str) -> Vec<Rule> {
 }
 
 fn chains(translations: Vec<Rule>, masquerades: Vec<Rule>, precedence: Precedence) -> Vec<Chain> {
-    let priority = match precedence {
-        Precedence::Pods => NF_IP_PRI_NAT_DST - 1,
-        Precedence::KubeProxy => NF_IP_PRI_NAT_DST + 1,
+    let (arriving, from_node) = match precedence {
+        Precedence::Pods => (packet_path::HOST_PORTS, packet_path::HOST_PORTS_FROM_NODE),
+        Precedence::KubeProxy => {
+            (packet_path::HOST_PORTS_IN_CLUSTER, packet_path::HOST_PORTS_FROM_NODE_IN_CLUSTER)
+        }
     };
     let to_node = Rule::new().equals(Field::DESTINATION_TYPE, RTN_LOCAL.to_ne_bytes()).goto(HOST_PORTS);
-    let chain = |name: &'static str, hook, rules| Chain { name: name.into(), hook, rules };
     vec![
-        chain("arriving", Some(BaseHook::nat(Hook::Prerouting, priority)), vec![to_node.clone()]),
-        chain("from_node", Some(BaseHook::nat(Hook::Output, priority)), vec![to_node]),
-        chain(HOST_PORTS, None, translations),
-        chain("to_pod", Some(BaseHook::nat(Hook::Postrouting, SNAT_PRIORITY)), masquerades),
+        arriving.chain(vec![to_node.clone()]),
+        from_node.chain(vec![to_node]),
+        Chain { name: HOST_PORTS.into(), hook: None, rules: translations },
+        packet_path::HOST_PORT_CLIENTS.chain(masquerades),
     ]
 }
 

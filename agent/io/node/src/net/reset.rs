@@ -8,6 +8,10 @@ use std::io;
 
 use weave_kernel::names::{MULTICAST_VXLAN, TUN, VXLAN, VXLAN6};
 use weave_kernel::{KernelError, Netlink};
+use weave_nftables::packet_path::{
+    CHECK_TABLE, DOCTOR_TABLE, HOLD_TABLE, POLICY_TABLE, PORTS_TABLE, PROBE_TABLE, ROUTES_TABLE, TABLE,
+    TRANSIT_TABLE,
+};
 use weave_nftables::{Batch, IpFamily, TableFamily};
 use weave_proto::Names;
 
@@ -20,9 +24,7 @@ use super::step::Step;
 use super::sysctl::{self, Sysctls};
 use super::{exits, transit};
 use crate::firewall;
-use crate::firewall::elements::{HOLD_TABLE, POLICY_TABLE, PORTS_TABLE, ROUTES_TABLE, TABLE, TABLE_FAMILIES};
-use crate::firewall::hook_counters::{CHECK_TABLE, DOCTOR_TABLE, PROBE_TABLE};
-use crate::firewall::transit::TRANSIT_TABLE;
+use crate::firewall::elements::TABLE_FAMILIES;
 
 /// The result of a reset.
 #[derive(Debug, Default)]

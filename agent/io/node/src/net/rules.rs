@@ -18,6 +18,7 @@ use rustix::io::Errno;
 use weave_kernel::names::ROUTE_PROTOCOL;
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::IpFamily;
+use weave_nftables::packet_path::POD_CIDR_RULE_LEAD;
 use weave_proto::Cidr;
 
 use super::listings::{LOCAL_TABLE, address_family};
@@ -141,7 +142,8 @@ impl RoutingRules {
             }
         }
 
-        let mut steps = vec![Step::AddRule { destination: mesh_range, priority: priorities.end - 1 }];
+        let mut steps =
+            vec![Step::AddRule { destination: mesh_range, priority: priorities.end - POD_CIDR_RULE_LEAD }];
         steps.extend(self.removals());
         steps
     }

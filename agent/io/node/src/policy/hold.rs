@@ -17,18 +17,11 @@ use rustix::io::Errno;
 use weave_kernel::Netlink;
 use weave_kernel::nftables::{reconcile, remove_table};
 use weave_kernel::queue::{HeldPacket, PacketQueue, QueueEvent};
-use weave_nftables::{
-    BaseHook, Chain, Element, FilledTable, Hook, IpFamily, KeyField, Rule, Set, Table, TableFamily, octets,
-};
+use weave_nftables::packet_path::{HOLD, HOLD_QUEUE, HOLD_TABLE};
+use weave_nftables::{Element, FilledTable, IpFamily, KeyField, Rule, Set, Table, TableFamily, octets};
 use weave_os::sync::lock;
 use weave_reporting::notes::{Notes, ProblemKind};
 
-use crate::firewall::elements::HOLD_TABLE;
-
-/// The number of the queue. That of DNS answers is 6783.
-const QUEUE: u16 = 6784;
-/// Packets wait before policies with domain names read DNS questions, and before connection tracking.
-const PRIORITY: i32 = -260;
 /// The sets with the addresses whose packets wait.
 const SETS: [(IpFamily, &str); 2] = [(IpFamily::V4, "sources"), (IpFamily::V6, "sources_ipv6")];
 /// The most packets of one address that wait. This limits the memory that a container can occupy.
@@ -100,7 +93,7 @@ impl PacketHold {
     /// Creates the table, and starts the thread that reads its queue. The caller must hold the lock until it has
     /// stored the table, because the thread ends if there is none.
     fn start(&self, notes: &Notes) -> io::Result<HoldTable> {
-        let queue = PacketQueue::bind(QUEUE, POLL_INTERVAL)?;
+        let queue = PacketQueue::bind(HOLD_QUEUE, POLL_INTERVAL)?;
         let table = HoldTable::create()?;
         let shared = Arc::clone(&self.0);
         let notes = notes.clone();
@@ -247,13 +240,12 @@ fn table(addresses: &BTreeSet<IpAddr>) -> FilledTable {
     let mut elements = BTreeMap::new();
     for (family, set) in SETS {
         sets.push(Set::new(set, vec![KeyField::address(family)]));
-        rules.push(Rule::new().ip(family).within([family.source()], set).queue(QUEUE));
+        rules.push(Rule::new().ip(family).within([family.source()], set).queue(HOLD_QUEUE));
         let of_family = addresses.iter().filter(|&&address| IpFamily::of(address) == family);
         elements.insert(set.to_owned(), of_family.map(|&address| Element::new(octets(address))).collect());
     }
 
-    let hook = Some(BaseHook::filter(Hook::Prerouting, PRIORITY));
-    let chains = vec![Chain { name: "prerouting".into(), hook, rules }];
+    let chains = vec![HOLD.chain(rules)];
     let skeleton =
         Table { table_family: TableFamily::Inet, name: HOLD_TABLE, counters: Vec::new(), sets, chains };
     FilledTable { skeleton, elements }

@@ -5,12 +5,11 @@
 
 use weave_nftables::flow_counters::{self, CounterSet, Packets};
 use weave_nftables::uapi::{IFNAMSIZ, PACKET_HOST};
-use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6, IpFamily, Rule, Verdict, octets};
+use weave_nftables::{Chain, Field, Icmpv6, IpFamily, Rule, Verdict, octets, packet_path};
 use weave_proto::Ipv6Range;
 
 use super::{
-    EGRESS, FORBIDDEN, INGRESS, PORT, PRIORITY, PROTOCOLS_WITH_PORTS, denials_set, deny_chain, families,
-    set_name,
+    EGRESS, FORBIDDEN, INGRESS, PORT, PROTOCOLS_WITH_PORTS, denials_set, deny_chain, families, set_name,
 };
 use crate::{Direction, Ruleset};
 
@@ -49,10 +48,9 @@ fn rules_for_open_connections() -> Vec<Rule> {
 
 /// Returns the base chain that applies the policies of both ends to routed packets.
 pub(super) fn forward_chain(ruleset: &Ruleset) -> Chain {
-    let hook = Some(BaseHook::filter(Hook::Forward, PRIORITY));
     let note_untracked = flow_counters::untracked().verdict(Verdict::Jump(NOTE_UNTRACKED.to_owned()));
     if !ruleset.restricts_pods() {
-        return Chain { name: "forward".into(), hook, rules: vec![note_untracked] };
+        return packet_path::POLICIES.chain(vec![note_untracked]);
     }
 
     let mut rules = rules_for_open_connections();
@@ -61,14 +59,13 @@ pub(super) fn forward_chain(ruleset: &Ruleset) -> Chain {
         rules.push(jump_to_sender(family));
         rules.push(Rule::new().ip(family).map(family.destination(), &set_name(INGRESS, family)));
     }
-    Chain { name: "forward".into(), hook, rules }
+    packet_path::POLICIES.chain(rules)
 }
 
 /// Returns the base chain that applies the sender's policies to packets for the node itself.
 pub(super) fn input_chain(ruleset: &Ruleset) -> Chain {
-    let hook = Some(BaseHook::filter(Hook::Input, PRIORITY));
     if !ruleset.restricts_pods() {
-        return Chain { name: "input".into(), hook, rules: Vec::new() };
+        return packet_path::POLICIES_TO_NODE.chain(Vec::new());
     }
 
     let mut rules = rules_for_open_connections();
@@ -79,7 +76,7 @@ pub(super) fn input_chain(ruleset: &Ruleset) -> Chain {
         }
         rules.push(jump_to_sender(family));
     }
-    Chain { name: "input".into(), hook, rules }
+    packet_path::POLICIES_TO_NODE.chain(rules)
 }
 
 /// Returns the chain [`deny_chain`], which first counts the connection for the flow log.

@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
 use std::sync::Arc;
 
-use weave_nftables::{BaseHook, Batch, Chain, Element, Field, Hook, IpFamily, Rule, TableFamily};
+use weave_nftables::{Batch, Chain, Element, Field, IpFamily, Rule, TableFamily, packet_path};
 use weave_proto::{Ipv6Range, Names};
 
 use super::chains::{forward_chain, input_chain, ipv6_prefix};
 use super::compiled::{has_twin, kernel_chain, kernel_sets};
 use super::elements::SetEncoder;
 use super::{
-    PRIORITY, TABLE, all_elements, domains, families, fixed_elements, multicast, new_table, set_id, set_name,
-    table, table_families,
+    TABLE, all_elements, domains, families, fixed_elements, multicast, new_table, set_id, set_name, table,
+    table_families,
 };
 use crate::{Elements, Ipv6Ranges, Ruleset};
 
@@ -49,8 +49,8 @@ pub fn drop_all_multicast(names: &Names) -> Vec<Vec<u8>> {
 /// Returns the transaction that makes an existing table drop all IPv6 packets of pods, until it is replaced.
 pub fn drop_all_ipv6(range: Ipv6Range) -> Vec<Vec<u8>> {
     let chains = vec![
-        ipv6_dropping_chain("closed_forward", Hook::Forward, range),
-        ipv6_dropping_chain("closed_input", Hook::Input, range),
+        ipv6_dropping_chain(&packet_path::UNCOVERED_IPV6_FORWARD, range),
+        ipv6_dropping_chain(&packet_path::UNCOVERED_IPV6_INPUT, range),
     ];
     let mut batch = Batch::new();
     batch.extend_table(&new_table(TableFamily::Inet, Vec::new(), chains), no_elements);
@@ -58,13 +58,13 @@ pub fn drop_all_ipv6(range: Ipv6Range) -> Vec<Vec<u8>> {
 }
 
 /// Returns a base chain that drops packets from and to `range`, except those that the node sends to itself.
-fn ipv6_dropping_chain(name: &'static str, hook: Hook, range: Ipv6Range) -> Chain {
+fn ipv6_dropping_chain(stage: &packet_path::Stage, range: Ipv6Range) -> Chain {
     let mut rules = Vec::new();
     for address in [Field::IPV6_SOURCE, Field::IPV6_DESTINATION] {
         let (field, prefix) = ipv6_prefix(address, range);
         rules.push(Rule::new().ipv6().equals(field, prefix).differs(Field::INPUT_NAME, LOOPBACK).drop());
     }
-    Chain { name: name.into(), hook: Some(BaseHook::filter(hook, PRIORITY)), rules }
+    stage.chain(rules)
 }
 
 /// Returns the transaction that changes the tables from one ruleset to another. `None` if they must be

@@ -16,15 +16,13 @@ use std::time::Duration;
 
 use weave_nftables::uapi::NF_CT_STATE_INVALID_BIT;
 use weave_nftables::{
-    BaseHook, Batch, Chain, Element, Field, Hook, IpFamily, KeyField, Rule, Set, Table, TableFamily, octets,
+    Batch, Chain, Element, Field, IpFamily, KeyField, Rule, Set, Table, TableFamily, octets, packet_path,
 };
 use weave_proto::Ipv6Range;
 
-use super::{families, set_id, set_name};
+use super::{DNS_QUEUE, families, set_id, set_name};
 use crate::{Opening, Ruleset};
 
-/// The number of the queue.
-pub const DNS_QUEUE: u16 = 6783;
 /// The port of DNS servers.
 pub const DNS_PORT: u16 = weave_proto::ports::DNS_PORT;
 /// Where the agent sends its heartbeats. The chain [`heartbeats`] drops them before they get there.
@@ -46,13 +44,6 @@ const MAX_DNS_RATE: u32 = 10_000;
 /// needs several.
 const DYNAMIC_SET_SIZE: u32 = 4096;
 
-/// Questions are read after the anti-spoofing filter, and before connection tracking (-200) and the
-/// translation of Service addresses.
-const QUESTIONS_PRIORITY: i32 = -250;
-/// Answers are read after their source has been translated back to the address that the pod has asked.
-const ANSWERS_PRIORITY: i32 = 300;
-/// Heartbeats are noted before another firewall can drop them.
-const HEARTBEATS_PRIORITY: i32 = -350;
 /// The direction from the client to the server.
 const IP_CT_DIR_ORIGINAL: u8 = 0;
 
@@ -130,11 +121,11 @@ pub(super) fn fixed_chains(ruleset: &Ruleset) -> [Chain; 3] {
 /// Returns the chain that queues questions by UDP. The agent needs them to tell real answers from forged
 /// ones. TCP is exempt, because there every answer belongs to a question of the connection's client.
 fn questions(families: &[IpFamily]) -> Chain {
-    Chain {
-        name: "dns_questions".into(),
-        hook: Some(BaseHook::filter(Hook::Prerouting, QUESTIONS_PRIORITY)),
-        rules: queue_rules(DnsPacket::Question, families, vec![Rule::new().tcp().accept()]),
-    }
+    packet_path::DNS_QUESTIONS.chain(queue_rules(
+        DnsPacket::Question,
+        families,
+        vec![Rule::new().tcp().accept()],
+    ))
 }
 
 /// Returns the chain that queues the replies on a pod's connections to a resolver. It also queues untracked
@@ -146,21 +137,14 @@ fn answers(families: &[IpFamily]) -> Chain {
             .differs(Field::CONNECTION_STATE.masked(NF_CT_STATE_INVALID_BIT.to_ne_bytes()), [0; 4])
             .accept(),
     ];
-    Chain {
-        name: "dns_answers".into(),
-        hook: Some(BaseHook::filter(Hook::Postrouting, ANSWERS_PRIORITY)),
-        rules: queue_rules(DnsPacket::Answer, families, exceptions),
-    }
+    packet_path::DNS_ANSWERS.chain(queue_rules(DnsPacket::Answer, families, exceptions))
 }
 
 /// Returns the chain that renews the element of [`WATCHED_PORTS`]. It is the heartbeat's destination port.
 fn heartbeats() -> Chain {
     let is_heartbeat = Rule::new().ipv4().equals(Field::IPV4_DESTINATION, HEARTBEAT_ADDRESS.ip().octets());
-    Chain {
-        name: "dns_heartbeats".into(),
-        hook: Some(BaseHook::filter(Hook::Output, HEARTBEATS_PRIORITY)),
-        rules: vec![is_heartbeat.add_to_set([Field::DESTINATION_PORT], WATCHED_PORTS).drop()],
-    }
+    packet_path::DNS_HEARTBEATS
+        .chain(vec![is_heartbeat.add_to_set([Field::DESTINATION_PORT], WATCHED_PORTS).drop()])
 }
 
 /// Returns the rules that queue DNS packets while heartbeats arrive, up to each pod's rate.

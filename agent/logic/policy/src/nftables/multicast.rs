@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use weave_nftables::uapi::IPPROTO_FRAGMENT;
 use weave_nftables::{
-    BaseHook, Chain, Element, Field, Hook, IpFamily, KeyField, Layer, Rule, Set, Table, TableFamily, Verdict,
+    Chain, Element, Field, IpFamily, KeyField, Layer, Rule, Set, Table, TableFamily, Verdict, packet_path,
 };
 use weave_proto::{Ipv6Range, Names};
 
@@ -26,8 +26,6 @@ const MAX_FRAGMENTED: u32 = 65_536;
 const FRAGMENTS_LIFETIME: Duration = Duration::from_secs(1);
 /// The chain that judges each copy of a packet.
 const COPIES: &str = "copies";
-/// The table sees a frame after the anti-spoofing filter, and before br_netfilter passes it to the IP hooks.
-const PRIORITY: i32 = -200;
 /// The port of the bridge that carries multicast between nodes. Without the final zero, the name would match as
 /// a prefix.
 const VXLAN_PORT: &str = "weave-mc\0";
@@ -192,7 +190,7 @@ fn base_chain(names: &Names, verdict: &Verdict) -> Chain {
     let from_pod = to_group.clone().has_prefix(Field::INPUT_NAME, names.port_prefix);
     let from_node = to_group.equals(Field::INPUT_NAME, VXLAN_PORT);
     let rules = vec![from_pod.verdict(verdict.clone()), from_node.verdict(verdict.clone())];
-    Chain { name: "forward".into(), hook: Some(BaseHook::filter(Hook::Forward, PRIORITY)), rules }
+    packet_path::MULTICAST_POLICIES.chain(rules)
 }
 
 /// Returns the elements of [`RECEIVERS`].

@@ -8,16 +8,14 @@ use std::net::IpAddr;
 
 use weave_kernel::names::{TUN, VXLAN, VXLAN6};
 use weave_kernel::uapi::ARPHRD_ETHER;
-use weave_nftables::uapi::NF_IP_PRI_NAT_DST;
-use weave_nftables::{BaseHook, Chain, Field, Layer, Rule, Table, octets};
+use weave_nftables::{Chain, Field, Layer, Rule, Table, octets, packet_path};
 use weave_proto::{Cidr, Names};
 
 use crate::firewall::drop_reason::DropReason;
 pub(super) use crate::firewall::elements::TUNNEL_PREFIX;
 use crate::firewall::elements::{Set, device};
 
-/// kube-proxy's mark on packets to masquerade (`--iptables-masquerade-bit`, 14 by default).
-const MASQUERADE_MARK: [u8; 4] = 0x4000_u32.to_ne_bytes();
+const MASQUERADE_MARK: [u8; 4] = packet_path::KUBE_PROXY_MARK.mask.to_ne_bytes();
 
 /// Source and type of a frame.
 pub(super) const FRAME_FROM: Field = Field::payload(Layer::Link, 6, 6);
@@ -32,11 +30,6 @@ pub(super) const ICMP_TYPE: Field = Field::payload(Layer::Transport, 0, 1);
 /// The source port of UDP and TCP.
 pub(super) const SOURCE_PORT: Field = Field::payload(Layer::Transport, 0, 2);
 pub(super) const DESTINATION_PORT: Field = Field::DESTINATION_PORT;
-
-/// The priority of the agent's nat chain before routing. It sees the original destination.
-pub(super) const BEFORE_DNAT_PRIORITY: i32 = NF_IP_PRI_NAT_DST - 10;
-/// The chain that gives packets the node's address when they enter the overlay.
-pub(super) const INTO_OVERLAY: &str = "into_overlay";
 
 /// "Use another router" (RFC 792).
 pub(super) const ICMP_REDIRECT: u8 = 5;
@@ -63,15 +56,15 @@ pub(super) enum FixedChain {
 impl FixedChain {
     pub(super) const fn name(self) -> &'static str {
         match self {
-            Self::Prerouting => "prerouting",
-            Self::BeforeDnat => "before_dnat",
+            Self::Prerouting => packet_path::SOURCE_CHECK.name,
+            Self::BeforeDnat => packet_path::BEFORE_DNAT.name,
             Self::FromBridge => "from_bridge",
             Self::FromTunnel => "from_tunnel",
-            Self::Output => "output",
-            Self::Postrouting => "postrouting",
-            Self::ToOtherAgents => "to_other_agents",
+            Self::Output => packet_path::FROM_NODE.name,
+            Self::Postrouting => packet_path::CONTAINMENT.name,
+            Self::ToOtherAgents => packet_path::OTHER_AGENTS_PORTS.name,
             Self::GuardPod => "pod",
-            Self::GuardForward => "forward",
+            Self::GuardForward => packet_path::GUARD_FORWARD.name,
         }
     }
 
@@ -110,11 +103,6 @@ pub(super) fn prepend_if_present(table: &mut Table, name: &str, rules: impl Into
 
 fn find_chain<'a>(table: &'a mut Table, name: &str) -> Option<&'a mut Chain> {
     table.chains.iter_mut().find(|chain| chain.name == name)
-}
-
-/// Returns a chain at a hook of the kernel.
-pub(super) const fn base_chain(name: &'static str, hook: BaseHook, rules: Vec<Rule>) -> Chain {
-    Chain { name: Cow::Borrowed(name), hook: Some(hook), rules }
 }
 
 pub(super) fn count_and_drop(rule: Rule, reason: DropReason) -> Rule {

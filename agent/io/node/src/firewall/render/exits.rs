@@ -17,10 +17,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use weave_nftables::flow_counters::{self, TEST_MAC, set_name};
-use weave_nftables::uapi::{NF_IP_PRI_NAT_DST, NF_IP_PRI_NAT_SRC, NF_IP_PRI_RAW, RTN_LOCAL};
+use weave_nftables::uapi::RTN_LOCAL;
 use weave_nftables::{
-    BaseHook, Chain, Element, Field, FilledTable, Hook, IpFamily, KeyField, Layer, Rule, Set, Table,
-    TableFamily, Verdict, octets,
+    Chain, Element, Field, FilledTable, IpFamily, KeyField, Layer, Rule, Set, Table, TableFamily, Verdict,
+    octets, packet_path,
 };
 use weave_proto::routes::{Destination, Route};
 use weave_proto::{Cidr, PeerName};
@@ -28,10 +28,9 @@ use weave_routes::UNROUTED;
 use weave_routes::forwarding::{NextHop, Selection};
 
 use super::common::{
-    DESTINATION_PORT, FRAME_FROM, FixedChain, ICMP_TYPE, TUNNEL_PREFIX, base_chain, chain, differs_network,
+    DESTINATION_PORT, FRAME_FROM, FixedChain, ICMP_TYPE, TUNNEL_PREFIX, chain, differs_network,
     equals_network, from_ethernet, prepend, prepend_if_present, rule, with_dnat,
 };
-use super::flow_log::COUNT_LEAVING;
 use super::inputs::{PodFamily, SkeletonInputs};
 use crate::firewall::elements::{ROUTES_TABLE, device};
 use crate::firewall::exit_probe;
@@ -39,7 +38,7 @@ use crate::firewall::hook_counters::outside_address;
 use crate::spec::RoutesSpec;
 
 /// The bit in the mark of a connection that a route applies to.
-pub(crate) const ROUTED_CONNECTION: u32 = 0x4000_0000;
+pub(crate) const ROUTED_CONNECTION: u32 = packet_path::ROUTED_CONNECTION.mask;
 /// The bridge on which Docker gives containers with published ports a second interface.
 const DOCKER_GATEWAY_BRIDGE: &str = "docker_gwbridge";
 /// The flag in the state of a connection's first packet: `NF_CT_STATE_BIT(IP_CT_NEW)`.
@@ -70,9 +69,8 @@ const UNKNOWN_POD: &str = "unknown_pod";
 pub(crate) struct Mark(pub(crate) u8);
 
 impl Mark {
-    /// These bits avoid those of kube-proxy, `portmap`, netavark and Tailscale.
-    pub(crate) const MASK: u32 = 0x7f << Self::SHIFT;
-    const SHIFT: u32 = 24;
+    pub(crate) const MASK: u32 = packet_path::ROUTE_MARK.mask;
+    const SHIFT: u32 = Self::MASK.trailing_zeros();
 
     /// No rule has judged the packet.
     pub(crate) const NONE: Self = Self(0);
@@ -109,7 +107,7 @@ impl Mark {
 pub(super) fn extend(table: &mut Table) {
     prepend(table, FixedChain::FromTunnel, [Mark::FROM_EXIT.matches(rule()).accept()]);
     // The flow log would leave a connection into a tunnel to the other node, which does not know the pod.
-    prepend_if_present(table, COUNT_LEAVING, [routed(rule()).goto(flow_counters::CHAIN)]);
+    prepend_if_present(table, packet_path::COUNT_LEAVING.name, [routed(rule()).goto(flow_counters::CHAIN)]);
 }
 
 /// An exit node that is in use.
@@ -211,9 +209,8 @@ impl Builder<'_> {
             probe.set_transport_bytes(exit_probe::ANSWER_AT, exit_probe::SERVED).accept()
         });
 
-        let hook = BaseHook::filter(Hook::Prerouting, NF_IP_PRI_RAW - 1);
         vec![
-            base_chain("arrive", hook, vec![from_any_tunnel().goto("from_tunnel")]),
+            packet_path::FROM_EXIT_NODES.chain(vec![from_any_tunnel().goto("from_tunnel")]),
             chain("from_tunnel", from_tunnel),
             chain("answer_probe", answers.collect()),
             chain("served", self.served_rules()),
@@ -270,7 +267,7 @@ impl Builder<'_> {
         }
 
         let mut chains = vec![
-            base_chain("classify", BaseHook::filter(Hook::Prerouting, NF_IP_PRI_NAT_DST + 20), classify),
+            packet_path::CHOOSE_ROUTE.chain(classify),
             chain("from_pod", from_pod),
             chain("other_network", other_network),
             chain("from_exit", self.reply_rules()),
@@ -369,15 +366,7 @@ impl Builder<'_> {
         ];
         let keep_source =
             self.families.iter().map(|family| routed(rule()).ip(family.ip).keep_source(family.ip));
-        vec![
-            base_chain("leave", BaseHook::filter(Hook::Postrouting, NF_IP_PRI_RAW - 1), leave),
-            // After the flow log's chain, and before all chains that translate the source.
-            base_chain(
-                "keep_source",
-                BaseHook::nat(Hook::Postrouting, NF_IP_PRI_NAT_SRC - 12),
-                keep_source.collect(),
-            ),
-        ]
+        vec![packet_path::TO_EXIT_NODES.chain(leave), packet_path::KEEP_SOURCE.chain(keep_source.collect())]
     }
 
     /// Matches the packets to a route's destination, with one rule per family.

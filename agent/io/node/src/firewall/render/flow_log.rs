@@ -21,19 +21,14 @@ use std::time::Duration;
 
 use weave_kernel::names::{BRIDGE_GROUP, DEVICE_PREFIX};
 use weave_nftables::flow_counters::{self, CHAIN, CounterSet, Packets, set_name};
-use weave_nftables::uapi::NF_IP_PRI_NAT_SRC;
-use weave_nftables::{BaseHook, Field, Hook, IpFamily, KeyField, Rule, Set, Table, Verdict};
+use weave_nftables::{Field, IpFamily, KeyField, Rule, Set, Table, Verdict, packet_path};
 use weave_proto::Names;
 
 use super::common::{
-    DESTINATION_PORT, FixedChain, SOURCE_PORT, TUNNEL_PREFIX, append, base_chain, chain,
-    not_marked_for_masquerade, rule, without_dnat,
+    DESTINATION_PORT, FixedChain, SOURCE_PORT, TUNNEL_PREFIX, append, chain, not_marked_for_masquerade, rule,
+    without_dnat,
 };
 use crate::firewall::elements::device;
-
-pub(super) const COUNT_LEAVING: &str = "count_leaving";
-/// After the chains that close the agents' ports, and before those that translate the source.
-const PRIORITY: i32 = NF_IP_PRI_NAT_SRC - 15;
 
 /// The set of requests by UDP: client, server, and the server's port.
 pub const FLOW_REQUESTS: &str = "flow_requests";
@@ -51,8 +46,8 @@ pub(super) fn extend(table: &mut Table, names: &Names, families: &[IpFamily]) {
     let leaving = leaving_rules(names, families);
     let to_node = to_node_rules(names);
     table.sets.extend(flow_counters::sets(families, Packets::First));
-    table.chains.push(base_chain(COUNT_LEAVING, BaseHook::nat(Hook::Postrouting, PRIORITY), leaving));
-    table.chains.push(base_chain("count_to_node", BaseHook::nat(Hook::Input, PRIORITY), to_node));
+    table.chains.push(packet_path::COUNT_LEAVING.chain(leaving));
+    table.chains.push(packet_path::COUNT_TO_NODE.chain(to_node));
     table.chains.extend(flow_counters::chains(families, Packets::First));
 
     note_requests(table, families);

@@ -33,19 +33,16 @@
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use weave_kernel::names::Mac;
-use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6, Layer, Rule};
+use weave_nftables::{Chain, Field, Icmpv6, Layer, Rule, packet_path};
 use weave_proto::Names;
 
 use super::common::{
-    DESTINATION6, FRAME_FROM, FRAME_TYPE, FixedChain, SOURCE, SOURCE6, base_chain, chain, count_and_drop,
-    differs_prefix, equals_prefix, rule,
+    DESTINATION6, FRAME_FROM, FRAME_TYPE, FixedChain, SOURCE, SOURCE6, chain, count_and_drop, differs_prefix,
+    equals_prefix, rule,
 };
 use crate::firewall::drop_reason::DropReason;
 use crate::firewall::dynamic_sets::DynamicSet;
 use crate::firewall::elements::{IPV4, IPV6, Set};
-
-/// Before br_netfilter passes frames to the IP hooks.
-pub(super) const PRIORITY: i32 = -250;
 
 /// The port by which a frame arrives.
 const INPUT_PORT: Field = Field::INPUT_NAME;
@@ -100,9 +97,9 @@ pub(super) fn chains(names: &Names, gateway: Mac, has_ipv6: bool) -> Vec<Chain> 
     let forward = vec![count_and_drop(from_elsewhere, DropReason::UnknownPort)];
 
     vec![
-        base_chain(FixedChain::Prerouting.name(), BaseHook::filter(Hook::Prerouting, PRIORITY), prerouting),
+        packet_path::GUARD.chain(prerouting),
         chain(FixedChain::GuardPod.name(), pod_rules(gateway, has_ipv6)),
-        base_chain(FixedChain::GuardForward.name(), BaseHook::filter(Hook::Forward, PRIORITY), forward),
+        packet_path::GUARD_FORWARD.chain(forward),
     ]
 }
 

@@ -8,18 +8,14 @@
 
 use std::collections::BTreeSet;
 
-use weave_nftables::uapi::{NF_CT_STATE_INVALID_BIT, NF_IP_PRI_NAT_SRC};
-use weave_nftables::{BaseHook, Chain, Field, Hook, IpFamily, Rule, SourcePorts};
+use weave_nftables::uapi::NF_CT_STATE_INVALID_BIT;
+use weave_nftables::{Chain, Field, IpFamily, Rule, SourcePorts, packet_path};
 
-use super::common::{
-    SOURCE, SOURCE_PORT, base_chain, chain, differs_prefix, equals_network, except_devices, rule,
-};
+use super::common::{SOURCE, SOURCE_PORT, chain, differs_prefix, equals_network, except_devices, rule};
 use super::flow_log::FIRST_CLIENT_PORT;
 use super::inputs::{PodFamily, SkeletonInputs};
 use crate::firewall::elements::Set;
 
-/// After the source NAT of the administrator and of other plugins, whose rules thus take precedence.
-const PRIORITY: i32 = NF_IP_PRI_NAT_SRC + 10;
 const CHOOSE_PORT: &str = "choose_port";
 const INVALID_OUT: &str = "invalid_out";
 /// Lower source ports get no range: the kernel maps them to privileged ports, as NFS servers require.
@@ -44,7 +40,7 @@ pub(super) fn chains(inputs: &SkeletonInputs) -> [Chain; 3] {
         }
     }
     [
-        base_chain("out_of_overlay", BaseHook::nat(Hook::Postrouting, PRIORITY), masquerade),
+        packet_path::MASQUERADE.chain(masquerade),
         chain(CHOOSE_PORT, port_rules(inputs)),
         chain(INVALID_OUT, invalid),
     ]

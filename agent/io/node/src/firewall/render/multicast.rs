@@ -17,14 +17,14 @@ use std::num::NonZeroU32;
 
 use weave_kernel::names::{LINK_LOCAL_GROUPS, MULTICAST_VXLAN, MULTICAST_VXLAN_ID, MULTICAST_VXLAN_TTL};
 use weave_nftables::uapi::{IPPROTO_ICMPV6, IPPROTO_UDP, PACKET_HOST, RTN_LOCAL};
-use weave_nftables::{BaseHook, Field, Hook, Icmpv6, IpFamily, Layer, Rule, Table, Verdict, octets};
+use weave_nftables::{Field, Icmpv6, IpFamily, Layer, Rule, Table, Verdict, octets, packet_path};
 use weave_proto::Names;
 
 use super::common::{
-    DESTINATION, FRAME_FROM, FRAME_TYPE, FixedChain, ICMP_TYPE, TUNNEL_PREFIX, base_chain, chain,
-    count_and_drop, equals_network, equals_prefix, prepend, rule, to_vxlan,
+    DESTINATION, FRAME_FROM, FRAME_TYPE, FixedChain, ICMP_TYPE, TUNNEL_PREFIX, chain, count_and_drop,
+    equals_network, equals_prefix, prepend, rule, to_vxlan,
 };
-use super::guard::{ARP, FRAME_TO, GROUP_BIT, PRIORITY};
+use super::guard::{ARP, FRAME_TO, GROUP_BIT};
 use super::inputs::{PodFamily, SkeletonInputs};
 use crate::firewall::drop_reason::DropReason;
 use crate::firewall::dynamic_sets::DynamicSet;
@@ -39,8 +39,6 @@ const COPIES: &str = "copies";
 const LINK_ONLY: &str = "link_only";
 const TO_THIS_NODE: &str = "to_node";
 const FROM_THIS_NODE: &str = "from_node";
-const BRIDGE_INPUT: &str = "input";
-const BRIDGE_OUTPUT: &str = "output";
 
 const IGMP: [u8; 1] = [libc::IPPROTO_IGMP as u8];
 const UDP: [u8; 1] = [IPPROTO_UDP];
@@ -114,12 +112,8 @@ pub(super) fn extend_guard(table: &mut Table, inputs: &SkeletonInputs, rate: Non
         chain(LINK_ONLY, control_messages().into_iter().map(Rule::drop).collect()),
         chain(TO_THIS_NODE, to_this_node_rules()),
         chain(FROM_THIS_NODE, from_this_node_rules(inputs)),
-        base_chain(BRIDGE_INPUT, BaseHook::filter(Hook::Input, PRIORITY), input),
-        base_chain(
-            BRIDGE_OUTPUT,
-            BaseHook::filter(Hook::Output, PRIORITY),
-            vec![to_peers.goto(FROM_THIS_NODE)],
-        ),
+        packet_path::GUARD_INPUT.chain(input),
+        packet_path::GUARD_OUTPUT.chain(vec![to_peers.goto(FROM_THIS_NODE)]),
     ]);
 
     table.sets.extend(DynamicSet::OF_MULTICAST.map(DynamicSet::description));

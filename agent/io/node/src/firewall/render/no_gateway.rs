@@ -7,17 +7,15 @@
 //! because that forwards only packets from pods and tunnels.
 
 use weave_kernel::names::DEVICE_PREFIX;
-use weave_nftables::uapi::NF_IP_PRI_NAT_DST;
-use weave_nftables::{BaseHook, Field, Hook, Table};
+use weave_nftables::{Field, Table, packet_path};
 
-use super::common::{base_chain, count_and_drop, rule, with_dnat};
+use super::common::{count_and_drop, rule, with_dnat};
 use super::inputs::SkeletonInputs;
 use crate::firewall::drop_reason::DropReason;
 use crate::firewall::elements::device;
 
 /// The direction of a server's packets, and of ICMP errors about a client's packets (IP_CT_DIR_REPLY).
 const REPLY: [u8; 1] = [1];
-const AFTER_DNAT: i32 = NF_IP_PRI_NAT_DST + 10;
 
 /// Extends the table `inet weave`.
 pub(super) fn extend(table: &mut Table, inputs: &SkeletonInputs) {
@@ -40,5 +38,5 @@ pub(super) fn extend(table: &mut Table, inputs: &SkeletonInputs) {
     }
 
     table.counters.push(DropReason::NoGateway.name());
-    table.chains.push(base_chain("no_gateway", BaseHook::filter(Hook::Prerouting, AFTER_DNAT), rules));
+    table.chains.push(packet_path::CLOSED_NODE.chain(rules));
 }

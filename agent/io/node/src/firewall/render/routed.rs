@@ -21,13 +21,11 @@ mod closed_ports;
 
 use std::net::Ipv6Addr;
 
-use weave_nftables::uapi::NF_IP_PRI_RAW;
-use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6};
+use weave_nftables::{Chain, Field, Icmpv6, packet_path};
 use weave_proto::Names;
 
 use super::common::{
-    DESTINATION, DESTINATION6, FixedChain, ICMP_REDIRECT, ICMP_TYPE, TUNNEL_PREFIX, base_chain, chain,
-    equals_prefix, rule, to_vxlan,
+    DESTINATION, DESTINATION6, ICMP_REDIRECT, ICMP_TYPE, TUNNEL_PREFIX, chain, equals_prefix, rule, to_vxlan,
 };
 use super::inputs::SkeletonInputs;
 use super::masquerade;
@@ -76,8 +74,7 @@ fn outgoing(names: &Names, has_ipv6: bool) -> Chain {
         let to_multicast = equals_prefix(rule().ipv6(), DESTINATION6, MULTICAST6, MULTICAST6_BITS);
         rules.push(to_multicast.has_prefix(Field::OUTPUT_NAME, TUNNEL_PREFIX).drop());
     }
-    // The flow log must see which packets other programs exempt from tracking, so this chain follows theirs.
-    base_chain(FixedChain::Output.name(), BaseHook::filter(Hook::Output, NF_IP_PRI_RAW + 1), rules)
+    packet_path::FROM_NODE.chain(rules)
 }
 
 fn redirects(names: &Names) -> Chain {

@@ -5,16 +5,11 @@
 //!
 //! Network policies see the translated packets, so they apply to all addresses of the container.
 
-use weave_nftables::uapi::NF_IP_PRI_NAT_DST;
-use weave_nftables::{BaseHook, Hook, IpFamily, Table};
+use weave_nftables::{IpFamily, Table, packet_path};
 
-use super::common::{FixedChain, INTO_OVERLAY, base_chain, prepend, prepend_if_present, rule};
+use super::common::{FixedChain, prepend, prepend_if_present, rule};
 use super::inputs::SkeletonInputs;
 use crate::firewall::elements::Set;
-
-/// The priority for the node's own packets: just after the chain of [`super::dns`], and before other programs
-/// translate destinations.
-const OUTPUT_PRIORITY: i32 = NF_IP_PRI_NAT_DST - 4;
 
 /// Extends the table `inet weave`.
 pub(super) fn extend(table: &mut Table, inputs: &SkeletonInputs) {
@@ -37,12 +32,8 @@ pub(super) fn extend(table: &mut Table, inputs: &SkeletonInputs) {
     }
 
     prepend(table, FixedChain::BeforeDnat, translations.clone());
-    table.chains.push(base_chain(
-        "translate_for_node",
-        BaseHook::nat(Hook::Output, OUTPUT_PRIORITY),
-        translations,
-    ));
+    table.chains.push(packet_path::TRANSLATE_FOR_NODE.chain(translations));
 
     // A node without an address lacks this chain.
-    prepend_if_present(table, INTO_OVERLAY, hairpins);
+    prepend_if_present(table, packet_path::INTO_OVERLAY.name, hairpins);
 }

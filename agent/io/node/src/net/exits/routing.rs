@@ -17,6 +17,7 @@ use weave_kernel::names::ROUTE_PROTOCOL;
 use weave_kernel::netlink::route::{invalid_route, output_index_of};
 use weave_kernel::{ChangeRequest, KernelError, Netlink};
 use weave_nftables::IpFamily;
+use weave_nftables::packet_path::EXIT_RULES;
 use weave_proto::Cidr;
 use weave_routes::uplink::HostRoute;
 
@@ -27,7 +28,7 @@ use crate::net::observe::RouteAttributes;
 use crate::net::rules::{MarkRule, RoutingRules};
 
 /// A mark's table has this number plus the mark.
-const FIRST_TABLE: u32 = 8700;
+const FIRST_TABLE: u32 = EXIT_RULES.tables.start;
 const OWN_PROTOCOL: RouteProtocol = RouteProtocol::Other(ROUTE_PROTOCOL);
 /// The position of the table in a route's header. All tables above 255 have the same value there.
 const TABLE_AT: usize = 4;
@@ -104,7 +105,7 @@ impl PolicyRouting {
                 if let Some(position) = obsolete.iter().position(is_right) {
                     obsolete.swap_remove(position);
                 } else {
-                    let rule = self.rule_message(family, mark, rules.priorities().end - 1);
+                    let rule = self.rule_message(family, mark, rules.priorities().end - EXIT_RULES.lead);
                     changes.push(ChangeRequest::create(
                         format!("add the routing rule for table {table}"),
                         NewRule(rule),

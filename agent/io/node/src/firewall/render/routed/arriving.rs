@@ -18,8 +18,8 @@
 use std::net::Ipv6Addr;
 
 use weave_kernel::names::{BRIDGE_GROUP, PROBE_ETHERTYPE, TUN, TUNNEL_GROUP};
-use weave_nftables::uapi::{NF_IP_PRI_RAW, PACKET_HOST, RTN_LOCAL};
-use weave_nftables::{BaseHook, Chain, Field, Hook, Icmpv6, Layer, Rule};
+use weave_nftables::uapi::{PACKET_HOST, RTN_LOCAL};
+use weave_nftables::{Chain, Field, Icmpv6, Layer, Rule, packet_path};
 use weave_proto::Cidr;
 
 use super::GROUPS_MASK;
@@ -27,8 +27,8 @@ use crate::firewall::drop_reason::DropReason;
 use crate::firewall::elements::{Set, device};
 use crate::firewall::render::common::{
     DESTINATION, DESTINATION6, EMBEDDED_SOURCE, FRAME_FROM, FixedChain, SOURCE, SOURCE6, TUNNEL_PREFIX,
-    base_chain, chain, count_and_drop, differs_network, equals_network, equals_prefix, except_devices,
-    from_ethernet, rule, to_vxlan,
+    chain, count_and_drop, differs_network, equals_network, equals_prefix, except_devices, from_ethernet,
+    rule, to_vxlan,
 };
 use crate::firewall::render::exits::Mark;
 use crate::firewall::render::icmp;
@@ -91,7 +91,7 @@ pub(super) fn first_chain(inputs: &SkeletonInputs) -> Chain {
     // A packet from the TUN device can be a reply to a translated port. `to_agent` drops the others.
     let vxlan = to_vxlan(inputs.names, rule()).differs(Field::INPUT_NAME, device(TUN));
     rules.push(vxlan.equals(Field::DESTINATION_TYPE, RTN_LOCAL.to_ne_bytes()).goto("vxlan_in"));
-    base_chain(FixedChain::Prerouting.name(), BaseHook::filter(Hook::Prerouting, NF_IP_PRI_RAW), rules)
+    packet_path::SOURCE_CHECK.chain(rules)
 }
 
 /// Returns the chains for packets from the bridge, from VXLAN devices, and for VXLAN packets themselves.

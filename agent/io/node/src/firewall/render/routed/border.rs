@@ -4,22 +4,17 @@
 //! from another network gets the node's overlay address as its source.
 
 use weave_kernel::names::{BRIDGE_GROUP, DEVICE_PREFIX};
-use weave_nftables::uapi::{NF_IP_PRI_NAT_SRC, NF_IP_PRI_RAW};
-use weave_nftables::{BaseHook, Chain, Field, Hook, Rule};
+use weave_nftables::{Chain, Field, Rule, packet_path};
 
 use super::GROUPS_MASK;
 use crate::firewall::drop_reason::DropReason;
 use crate::firewall::elements::device;
 use crate::firewall::render::common::{
-    FixedChain, INTO_OVERLAY, TUNNEL_PREFIX, base_chain, count_and_drop, differs_network, leaving_overlay,
-    marked_for_masquerade, not_marked_for_masquerade, rule,
+    TUNNEL_PREFIX, count_and_drop, differs_network, leaving_overlay, marked_for_masquerade,
+    not_marked_for_masquerade, rule,
 };
 use crate::firewall::render::inputs::{PodFamily, SkeletonInputs};
 use crate::firewall::render::{icmp, masquerade};
-
-/// The priority of [`entering_overlay`]: after the flow log's chain, which needs the original source, and before
-/// kube-proxy's MASQUERADE.
-const ENTERING_PRIORITY: i32 = NF_IP_PRI_NAT_SRC - 10;
 
 /// Returns the chain for packets that leave by a device outside the overlay. It lowers their MSS, and drops:
 ///
@@ -44,7 +39,7 @@ pub(super) fn containment(inputs: &SkeletonInputs) -> Chain {
         rules.push(icmp::too_big_to_peers(&family));
     }
     rules.push(masquerade::check_invalid());
-    base_chain(FixedChain::Postrouting.name(), BaseHook::filter(Hook::Postrouting, NF_IP_PRI_RAW), rules)
+    packet_path::CONTAINMENT.chain(rules)
 }
 
 /// Gives packets that enter the overlay the node's overlay address, to which all peers have a route. `None` until
@@ -77,7 +72,7 @@ pub(super) fn entering_overlay(inputs: &SkeletonInputs) -> Option<Chain> {
             rules.push(marked_for_masquerade(to_local_pod).source_nat(address));
         }
     }
-    Some(base_chain(INTO_OVERLAY, BaseHook::nat(Hook::Postrouting, ENTERING_PRIORITY), rules))
+    Some(packet_path::INTO_OVERLAY.chain(rules))
 }
 
 /// Matches packets whose source is outside the mesh's range.

@@ -9,30 +9,22 @@
 //! the packet with its own address.
 
 use weave_kernel::names::DEVICE_PREFIX;
-use weave_nftables::uapi::NF_IP_PRI_NAT_SRC;
-use weave_nftables::{BaseHook, Chain, Field, Hook};
+use weave_nftables::{Chain, Field, packet_path};
 use weave_proto::Names;
 
 use crate::firewall::drop_reason::DropReason;
 use crate::firewall::elements::{Set, device};
 use crate::firewall::render::common::{
-    BEFORE_DNAT_PRIORITY, DESTINATION, DESTINATION_PORT, FixedChain, SOURCE_PORT, base_chain, chain,
-    count_and_drop, equals_prefix, leaving_overlay, rule, to_agent_port,
+    DESTINATION, DESTINATION_PORT, SOURCE_PORT, chain, count_and_drop, equals_prefix, leaving_overlay, rule,
+    to_agent_port,
 };
 use crate::firewall::render::inputs::{PodFamily, SkeletonInputs};
-
-/// Before all translations of source addresses, including the agent's.
-const BEFORE_SNAT: i32 = NF_IP_PRI_NAT_SRC - 20;
 
 /// Sends packets from the overlay to `to_agent`. The rules match names, because another program may have
 /// changed the device groups.
 pub(super) fn incoming(names: &Names) -> Chain {
     let from = |prefix: &str| rule().has_prefix(Field::INPUT_NAME, prefix).goto("to_agent");
-    base_chain(
-        "input",
-        BaseHook::nat(Hook::Input, BEFORE_SNAT),
-        vec![from(DEVICE_PREFIX), from(names.port_prefix)],
-    )
+    packet_path::OWN_PORTS.chain(vec![from(DEVICE_PREFIX), from(names.port_prefix)])
 }
 
 /// Drops packets from pods to the agent of this node, and after `weave hide` to the node's overlay address.
@@ -98,7 +90,7 @@ pub(super) fn to_other_agents(inputs: &SkeletonInputs) -> Chain {
         }
     }
 
-    base_chain(FixedChain::ToOtherAgents.name(), BaseHook::nat(Hook::Postrouting, BEFORE_SNAT), rules)
+    packet_path::OTHER_AGENTS_PORTS.chain(rules)
 }
 
 /// Drops connections from other hosts and pods to 127.0.0.0/8, before other programs translate their
@@ -109,5 +101,5 @@ pub(super) fn loopback() -> Chain {
     let from_outside =
         equals_prefix(rule().ipv4(), DESTINATION, [127, 0, 0, 0], 8).differs(Field::INPUT_NAME, device("lo"));
     let rules = vec![count_and_drop(from_outside, DropReason::ToLoopback)];
-    base_chain(FixedChain::BeforeDnat.name(), BaseHook::nat(Hook::Prerouting, BEFORE_DNAT_PRIORITY), rules)
+    packet_path::BEFORE_DNAT.chain(rules)
 }
