@@ -11,7 +11,7 @@
 //! So each half fails closed. Without the table, no packet of a pod leaves the overlay. Without a rule, the table drops
 //! the packets that would leave outside a tunnel. docs/adr/0036-routes-fail-closed.md has the reasons.
 
-mod routing;
+mod host_routes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -22,16 +22,17 @@ use weave_kernel::names::Mac;
 use weave_kernel::nftables::{self, Drift, correct, drift, elements, remove_table};
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::flow_counters::set_name;
+use weave_nftables::packet_path::EXIT_RULES;
 use weave_nftables::{FilledTable, IpFamily, SetId, TableFamily, address_from};
-use weave_proto::PeerName;
 use weave_proto::routes::Destination;
+use weave_proto::{Cidr, PeerName};
 use weave_routes::forwarding::{Forwarding, NextHop};
 
-pub use self::routing::host_routes;
-pub(super) use self::routing::remove_all as remove_routing;
-use self::routing::{PolicyRouting, Target};
+pub use self::host_routes::host_routes;
 use super::channels::publish;
 use super::kernel::Kernel;
+use super::policy_routing::{PolicyRouting, Target};
+use super::rules::MarkRule;
 use super::state::{Route, TUNNEL_DEVICES};
 use super::{desired, ipv6};
 use crate::firewall::elements::ROUTES_TABLE;
@@ -57,21 +58,22 @@ impl Objects {
             }
         }
 
-        let mut routing = PolicyRouting::new(spec.options.names.bridge);
+        let mut routing = PolicyRouting::new(&EXIT_RULES);
+        let mut add = |mark, pod_cidr, target| add_table(&mut routing, spec, mark, pod_cidr, target);
         for range in spec.pod_ranges() {
-            routing.add(Mark::NONE, range, Target::Blackhole);
-            routing.add(Mark::REFUSED, range, Target::Unreachable);
+            add(Mark::NONE, range, Target::Blackhole);
+            add(Mark::REFUSED, range, Target::Unreachable);
         }
         let mut exits = BTreeMap::new();
         for (exit, mark) in in_use.into_iter().zip((Mark::FIRST_EXIT.0..).map(Mark)) {
             let peer = spec.peers.iter().find(|peer| peer.peer == exit);
             let route = peer.zip(spec.address).map(|(peer, own)| desired::route_to_peer(spec, peer, own));
-            routing.add(mark, spec.mesh_range, target(kernel, route.as_ref()));
+            add(mark, spec.mesh_range, target(kernel, route.as_ref()));
             if let Some(range) = spec.options.ipv6 {
                 let twin = route
                     .as_ref()
                     .and_then(|route| ipv6::twin_route(spec.options.names, route, range, false));
-                routing.add(mark, range.cidr(), target(kernel, twin.as_ref()));
+                add(mark, range.cidr(), target(kernel, twin.as_ref()));
             }
             let device =
                 TUNNEL_DEVICES.into_iter().find(|&name| route.as_ref().and_then(Route::device) == Some(name));
@@ -79,6 +81,20 @@ impl Objects {
         }
         Self { table: routes_table(&SkeletonInputs::new(spec), routes, &exits), routing }
     }
+}
+
+/// Leads the packets with a mark to `target`, in the family of `pod_cidr`. A `throw` route leaves packets to pods to the
+/// following rules.
+fn add_table(routing: &mut PolicyRouting, spec: &NodeSpec, mark: Mark, pod_cidr: Cidr, target: Target) {
+    let family = IpFamily::of(pod_cidr.first());
+    let table = EXIT_RULES.tables.start + u32::from(mark.0);
+    let input = (mark == Mark::NONE).then(|| spec.options.names.bridge.to_owned());
+    routing.add_rule(
+        family,
+        MarkRule { input, mark: mark.bits(), mask: Mark::MASK, table, ..MarkRule::default() },
+    );
+    routing.add_route(table, pod_cidr, Target::Throw);
+    routing.add_default_route(table, family, target);
 }
 
 /// Returns where the route to an exit node's pods leads. Without one, packets are dropped silently, because the path
@@ -168,7 +184,8 @@ impl Exits {
 
         if is_empty {
             self.applied = None;
-            remove_routing(&kernel.rtnetlink, IpFamily::enabled(kernel.sysctls.has_ipv6()))?;
+            PolicyRouting::new(&EXIT_RULES)
+                .install(&kernel.rtnetlink, IpFamily::enabled(kernel.sysctls.has_ipv6()))?;
             remove_table(&kernel.netfilter, TableFamily::Inet, ROUTES_TABLE)?;
             self.is_clean = true;
         }
@@ -192,7 +209,7 @@ fn apply(kernel: &Kernel, wanted: &Objects, applied: Option<&Objects>) -> Result
     if !is_replaced && applied.is_some_and(|applied| applied.routing == wanted.routing) {
         return Ok(());
     }
-    wanted.routing.install(rtnetlink, families)
+    wanted.routing.install(rtnetlink, families).map(drop)
 }
 
 /// Returns whether a connection has the address translation of another way than its packets take now. They are

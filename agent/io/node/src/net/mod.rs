@@ -59,6 +59,7 @@ mod node;
 mod plan;
 mod pod_packet;
 mod pods;
+mod policy_routing;
 mod proc_net;
 mod raw;
 mod reconciler;

@@ -9,8 +9,8 @@ use std::io;
 use weave_kernel::names::{MULTICAST_VXLAN, TUN, VXLAN, VXLAN6};
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::packet_path::{
-    CHECK_TABLE, DOCTOR_TABLE, HOLD_TABLE, POLICY_TABLE, PORTS_TABLE, PROBE_TABLE, ROUTES_TABLE, TABLE,
-    TRANSIT_TABLE,
+    CHECK_TABLE, DOCTOR_TABLE, EXIT_RULES, HOLD_TABLE, POLICY_TABLE, PORTS_TABLE, PROBE_TABLE, ROUTES_TABLE,
+    TABLE, TRANSIT_TABLE,
 };
 use weave_nftables::{Batch, IpFamily, TableFamily};
 use weave_proto::Names;
@@ -18,11 +18,12 @@ use weave_proto::Names;
 use super::kernel::execute_deletion;
 use super::messages::Indices;
 use super::observe::{self, ObservedDevice};
+use super::policy_routing::PolicyRouting;
 use super::rules::{OwnRule, RoutingRules};
 use super::state::{Route, RouteKey};
 use super::step::Step;
 use super::sysctl::{self, Sysctls};
-use super::{exits, transit};
+use super::transit;
 use crate::firewall;
 use crate::firewall::elements::TABLE_FAMILIES;
 
@@ -133,7 +134,7 @@ impl Remover<'_> {
     }
 
     fn remove_exit_routing(&mut self, families: &[IpFamily]) {
-        match exits::remove_routing(&self.rtnetlink, families) {
+        match PolicyRouting::new(&EXIT_RULES).install(&self.rtnetlink, families) {
             Ok(true) => self.report.removed.push("routing rules and tables for exit nodes".to_owned()),
             Ok(false) => {}
             Err(error) => self.report.errors.push(error),

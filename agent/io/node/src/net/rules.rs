@@ -9,6 +9,7 @@
 
 #![expect(clippy::wildcard_enum_match_arm, reason = "the kernel adds messages and attributes")]
 
+use std::net::IpAddr;
 use std::ops::Range;
 
 use netlink_packet_route::RouteNetlinkMessage;
@@ -18,7 +19,7 @@ use rustix::io::Errno;
 use weave_kernel::names::ROUTE_PROTOCOL;
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::IpFamily;
-use weave_nftables::packet_path::POD_CIDR_RULE_LEAD;
+use weave_nftables::packet_path::{POD_CIDR_RULE_LEAD, RuleGroup};
 use weave_proto::Cidr;
 
 use super::listings::{LOCAL_TABLE, address_family};
@@ -31,7 +32,8 @@ const MAIN_PRIORITY: u32 = 32_766;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct RoutingRules {
     own: Vec<OwnRule>,
-    marked: Vec<MarkRule>,
+    /// The rules of the agent's [groups](RuleGroup) with their priorities, in the kernel's order.
+    marked: Vec<(u32, MarkRule)>,
     /// The priority of the first rule for the local table. It must apply before the agent's, for the node's
     /// own address.
     local: Option<u32>,
@@ -46,11 +48,18 @@ pub(super) struct OwnRule {
     pub(super) priority: u32,
 }
 
-/// A rule of the agent for the packets of routes through other nodes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// A rule of a [`RuleGroup`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct MarkRule {
+    /// The name of the input device. The node's own packets have `lo`.
+    pub(super) input: Option<String>,
+    /// An address and the length of its prefix. The kernel ignores the other bits.
+    pub(super) from: Option<(IpAddr, u8)>,
+    pub(super) to: Option<(IpAddr, u8)>,
+    /// The value that the bits of `mask` must have in the packet's mark.
+    pub(super) mark: u32,
+    pub(super) mask: u32,
     pub(super) table: u32,
-    pub(super) priority: u32,
 }
 
 impl OwnRule {
@@ -83,13 +92,25 @@ impl RoutingRules {
         &self.own
     }
 
-    pub(super) fn marked(&self) -> &[MarkRule] {
-        &self.marked
+    /// Returns the rules of a group with their priorities, in the kernel's order.
+    pub(super) fn of_group(&self, group: &RuleGroup) -> impl Iterator<Item = (u32, &MarkRule)> {
+        let rules = self.marked.iter().map(|(priority, rule)| (*priority, rule));
+        rules.filter(|(_, rule)| rule.mask & group.mark.mask != 0)
+    }
+
+    /// Returns the priority that the rules of a group must have.
+    pub(super) fn priority_for(&self, group: &RuleGroup) -> u32 {
+        self.priorities().end - group.lead
+    }
+
+    /// Returns whether the kernel has policy routing. It then has rules of its own.
+    pub(super) const fn are_supported(&self) -> bool {
+        self.local.is_some() || !self.foreign.is_empty()
     }
 
     /// Returns the priorities at which a rule precedes those of other programs and the main table. Only rules that
     /// the agent's can precede count.
-    pub(super) fn priorities(&self) -> Range<u32> {
+    fn priorities(&self) -> Range<u32> {
         // Lower numbers apply first. The agent's rule must not precede the rule for the local table,
         // nor take priority 0, which is the kernel's own place for that rule.
         let lowest = self.local.unwrap_or(0).max(1);
@@ -97,17 +118,18 @@ impl RoutingRules {
     }
 
     fn add(&mut self, message: &RuleMessage) {
-        let mut destination = None;
         // The kernel leaves the attribute out for priority 0.
         let mut priority = 0;
         let mut is_own = false;
-        let mut table = u32::from(message.header.table);
+        let mut rule = MarkRule { table: message.header.table.into(), ..MarkRule::default() };
         for attribute in &message.attributes {
             match attribute {
-                RuleAttribute::Destination(first) => {
-                    destination = Cidr::new(*first, message.header.dst_len).ok()
-                }
-                RuleAttribute::Table(found) => table = *found,
+                RuleAttribute::Iifname(name) => rule.input = Some(name.clone()),
+                RuleAttribute::Source(address) => rule.from = Some((*address, message.header.src_len)),
+                RuleAttribute::Destination(address) => rule.to = Some((*address, message.header.dst_len)),
+                RuleAttribute::FwMark(found) => rule.mark = *found,
+                RuleAttribute::FwMask(found) => rule.mask = *found,
+                RuleAttribute::Table(found) => rule.table = *found,
                 RuleAttribute::Priority(found) => priority = *found,
                 RuleAttribute::Protocol(protocol) => {
                     is_own = *protocol == RouteProtocol::Other(ROUTE_PROTOCOL)
@@ -116,11 +138,13 @@ impl RoutingRules {
             }
         }
 
-        if is_own && let Some(destination) = destination {
+        if is_own && rule.mask != 0 {
+            self.marked.push((priority, rule));
+        } else if is_own
+            && let Some(destination) = rule.to.and_then(|(first, bits)| Cidr::new(first, bits).ok())
+        {
             self.own.push(OwnRule { destination, priority });
-        } else if is_own {
-            self.marked.push(MarkRule { table, priority });
-        } else if table == LOCAL_TABLE {
+        } else if rule.table == LOCAL_TABLE {
             self.local.get_or_insert(priority);
         } else {
             self.foreign.push(priority);
