@@ -11,12 +11,14 @@ use weave_netns::Lab;
 use weave_netns::netfilter;
 use weave_netns::ns::Netns;
 use weave_netns::settings::Settings;
+use weave_node::net::FailClosed;
+use weave_node::policy::table::PolicyTable;
 use weave_policy::{
     Change, ClusterState, Compiler, Labels, NamedPort, Pod, Policy, Protocol, Update, nftables,
 };
 
 use crate::dataplane::Measurement::{self, Connections, Requests, RoundTrip, Tcp1, Tcp4, Udp};
-use crate::dataplane::{HandMade, WeaveNetwork, take_turns, through_service};
+use crate::dataplane::{HandMade, UNIVERSE, WeaveNetwork, take_turns, through_service};
 use crate::rows::{Goal, Row};
 
 const NAMESPACES: u32 = 100;
@@ -103,7 +105,7 @@ fn compiler(cluster: ClusterState) -> Compiler {
     compiler
 }
 
-/// Loads all policies on a node. Its pods are the usual ones, and `measured`, which may connect to each other.
+/// Loads all policies on a node, with their routing rules. Its pods are the usual ones, and `measured`, which may connect to each other.
 fn load(node: &Netns, cluster: &ClusterState, measured: &[Ipv4Addr]) -> Result<()> {
     let mut cluster = cluster.clone();
     let mut attached = BTreeMap::new();
@@ -122,8 +124,12 @@ fn load(node: &Netns, cluster: &ClusterState, measured: &[Ipv4Addr]) -> Result<(
     attached.extend(pods.filter_map(|(name, pod)| Some((ipv4(pod)?, name.clone()))));
     let mut compiler = Compiler::new(cluster);
     compiler.set_attached(attached);
-    let messages = nftables::replacement(compiler.compile());
-    node.enter(|| netfilter::send(&netfilter::open()?, &messages))?
+    compiler.set_pod_cidr(UNIVERSE.parse()?);
+    node.enter(|| {
+        let routing_rules = FailClosed::for_policies()?;
+        PolicyTable::open(routing_rules.clone())?.apply(compiler.compile())?;
+        Ok(routing_rules.repair(true)?)
+    })?
 }
 
 /// Returns a new label of a pod, another rule of a policy, and then what was before.

@@ -267,6 +267,11 @@ impl Rule {
         self.load([Field::MARK.with_bits(mask, value)]).with(Expression::SetMark)
     }
 
+    /// Matches packets whose mark has `value` in the bits of `mask`.
+    pub fn has_mark(self, mask: u32, value: u32) -> Self {
+        self.equals(Field::MARK.masked(mask.to_ne_bytes()), value.to_ne_bytes())
+    }
+
     /// Sets bits in the mark of the packet's connection.
     pub fn set_connection_bits(self, bits: u32) -> Self {
         self.load([Field::CONNECTION_MARK.with_bits(bits, bits)]).with(Expression::SetConnectionMark)

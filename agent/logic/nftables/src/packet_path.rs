@@ -102,17 +102,20 @@ stages! {
         "Leads host ports to containers, before the rules that a removed `portmap` has left.";
     HOST_PORTS_IN_CLUSTER: Inet PORTS_TABLE "arriving", nat(Prerouting, DSTNAT + 1),
         "The same in Kubernetes, after kube-proxy, so that a Service keeps its port.";
-    CLOSED_NODE: Inet TABLE "no_gateway", filter(Prerouting, DSTNAT + 10),
-        "Drops what other hosts route to the pod CIDR. It follows DNAT, so that it recognises published ports and Services.";
     CHOOSE_ROUTE: Inet ROUTES_TABLE "classify", filter(Prerouting, DSTNAT + 20),
         "Marks packets for their exit node. It follows DNAT, so that it sees the real destination.";
+    CLOSED_NODE: Inet TABLE "no_gateway", filter(Prerouting, i32::MAX - 2),
+        "Drops what other hosts route to the pod CIDR, except to published ports and Services, and marks what it admits. \
+         It is late, so that no other program sees or changes that mark.";
+    POLICIES: Inet POLICY_TABLE "prerouting", filter(Prerouting, i32::MAX - 1),
+        "Applies the policies of both ends, after DNAT, and marks what they allow. It is last for the same reason.";
 
     TRACE_INPUT: Inet TRACE_TABLE "input", filter(Input, -10_000),
         "Selects the reply to a masqueraded packet, which has its real destination only now.";
     PROBE_INPUT: Inet PROBE_TABLE "early", filter(Input, -500),
         "Counts test packets before other firewalls.";
-    POLICIES_TO_NODE: Inet POLICY_TABLE "input", filter(Input, 0),
-        "Applies the sender's policies to packets for the node.";
+    POLICIES_TO_NODE: Inet POLICY_TABLE "input", filter(Input, -450),
+        "Clears the mark of the policies before other programs see it, and applies them to broadcasts for the node.";
     UNCOVERED_IPV6_INPUT: Inet POLICY_TABLE "closed_input", filter(Input, 0),
         "Drops a new IPv6 pod CIDR until the policies cover it.";
     PROBE_DELIVERED: Inet PROBE_TABLE "late", filter(Input, SRCNAT - 1),
@@ -128,10 +131,12 @@ stages! {
         "Selects the reply to a masqueraded packet, which has its real destination only now.";
     PROBE_FORWARD: Inet PROBE_TABLE "early", filter(Forward, -500),
         "Counts test packets before other firewalls.";
+    CLOSED_NODE_FORWARD: Inet TABLE "clear_mark", filter(Forward, -460),
+        "Clears the mark of a closed node before other programs see it.";
+    POLICIES_FORWARD: Inet POLICY_TABLE "forward", filter(Forward, -450),
+        "Clears the mark of the policies, drops IPv6 addresses that they do not cover, and notes untracked packets.";
     TRANSIT: Inet TRANSIT_TABLE "forward", filter(Forward, -400),
         "Drops what the host forwards only because pods need forwarding, before other firewalls can see it.";
-    POLICIES: Inet POLICY_TABLE "forward", filter(Forward, 0),
-        "Applies the policies of both ends, after DNAT and before SNAT.";
     UNCOVERED_IPV6_FORWARD: Inet POLICY_TABLE "closed_forward", filter(Forward, 0),
         "Drops a new IPv6 pod CIDR until the policies cover it.";
 
@@ -182,6 +187,16 @@ pub struct MarkBits {
     pub purpose: &'static str,
 }
 
+/// The bit of [`POLICIES`].
+pub const POLICY_MARK: MarkBits = MarkBits {
+    mask: 0x8000_0000,
+    purpose: "The policies allow this packet from or to a pod that they select. It is set only during routing.",
+};
+/// The bit of [`CLOSED_NODE`].
+pub const CLOSED_NODE_MARK: MarkBits = MarkBits {
+    mask: 0x0080_0000,
+    purpose: "A closed node admits this packet between a pod and another network. It is set only during routing.",
+};
 /// The bits that lead a packet to an exit node.
 pub const ROUTE_MARK: MarkBits = MarkBits {
     mask: 0x7f00_0000,
@@ -190,8 +205,15 @@ pub const ROUTE_MARK: MarkBits = MarkBits {
 /// kube-proxy's bit (`--iptables-masquerade-bit`).
 pub const KUBE_PROXY_MARK: MarkBits =
     MarkBits { mask: 0x4000, purpose: "kube-proxy's request to masquerade, which weave only reads." };
-/// The bits of a packet's mark that weave sets or reads.
-pub const PACKET_MARKS: &[MarkBits] = &[ROUTE_MARK, KUBE_PROXY_MARK];
+/// The bit of `portmap` and netavark.
+pub const PORTMAP_MARK: MarkBits =
+    MarkBits { mask: 0x2000, purpose: "The same request of `portmap` and netavark." };
+/// The bits of a packet's mark that weave sets or knows.
+pub const PACKET_MARKS: &[MarkBits] =
+    &[POLICY_MARK, ROUTE_MARK, CLOSED_NODE_MARK, KUBE_PROXY_MARK, PORTMAP_MARK];
+/// All other bits. Another program's routing rule may compare a mark that has one of them without a mask.
+pub const FOREIGN_MARKS: u32 =
+    !(POLICY_MARK.mask | ROUTE_MARK.mask | CLOSED_NODE_MARK.mask | KUBE_PROXY_MARK.mask | PORTMAP_MARK.mask);
 
 /// The only bit of a connection's mark that weave sets.
 pub const ROUTED_CONNECTION: MarkBits =
@@ -208,6 +230,8 @@ pub const HOLD_QUEUE: u16 = 6784;
 /// Routing rules that follow some bits of the packet's mark, with their routing tables.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RuleGroup {
+    /// What it is for, in the operator's words.
+    pub name: &'static str,
     /// The bits. Only the rules of this group compare them.
     pub mark: MarkBits,
     /// The numbers of its tables.
@@ -219,8 +243,26 @@ pub struct RuleGroup {
     pub reason: &'static str,
 }
 
+/// The rules that keep network policies in force without their table.
+pub const POLICY_RULES: RuleGroup = RuleGroup {
+    name: "network policies",
+    mark: POLICY_MARK,
+    tables: 8830..8832,
+    lead: 3,
+    reason: "Discard packets from and to the pods that a policy selects, unless they have the mark or come from the node. \
+             They come first, because every later rule can let a packet pass.",
+};
+/// The rules that keep a node closed without its table.
+pub const CLOSED_NODE_RULES: RuleGroup = RuleGroup {
+    name: "a closed node",
+    mark: CLOSED_NODE_MARK,
+    tables: 8832..8833,
+    lead: 2,
+    reason: "On a closed node, discard packets from other networks to the pod CIDR, unless they have the mark.",
+};
 /// The rules for routes through other nodes. Each value of the mark has a table.
 pub const EXIT_RULES: RuleGroup = RuleGroup {
+    name: "exit nodes",
     mark: ROUTE_MARK,
     tables: 8700..8828,
     lead: 1,
@@ -228,7 +270,7 @@ pub const EXIT_RULES: RuleGroup = RuleGroup {
              They precede other programs' rules, so that no VPN takes routed packets.",
 };
 /// All groups, in the order in which a packet meets them.
-pub const RULE_GROUPS: &[RuleGroup] = &[EXIT_RULES];
+pub const RULE_GROUPS: &[RuleGroup] = &[POLICY_RULES, CLOSED_NODE_RULES, EXIT_RULES];
 /// The [lead](RuleGroup::lead) of the rule that keeps other programs' rules from taking packets for the pod CIDR.
 pub const POD_CIDR_RULE_LEAD: u32 = 1;
 

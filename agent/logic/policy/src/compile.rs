@@ -46,8 +46,6 @@ pub struct Compiler {
     keys: BTreeMap<String, SetKey>,
     /// Addresses of pods of this node whose chains are not up to date.
     outdated: BTreeSet<Ipv4Addr>,
-    /// `None` until [`Self::set_pod_cidr`] is called.
-    pod_cidr: Option<Cidr>,
 }
 
 impl Compiler {
@@ -72,7 +70,7 @@ impl Compiler {
 
     /// Sets the pod CIDR, by which the compiler recognizes pods whose primary network is another one.
     pub const fn set_pod_cidr(&mut self, pod_cidr: Cidr) {
-        self.pod_cidr = Some(pod_cidr);
+        self.ruleset.pod_cidr = Some(pod_cidr);
     }
 
     /// Sets the IPv6 addresses of pods. With `None`, the rules apply only to IPv4.
@@ -149,7 +147,9 @@ impl Compiler {
     /// Returns whether the API server reports only addresses outside the pod CIDR for a pod. weave is then
     /// its secondary network, so no later report would end an announcement.
     fn is_reported_in_other_network(&self, pod: &ObjectName) -> bool {
-        let (Some(pod_cidr), Some(pod)) = (self.pod_cidr, self.cluster.pods.get(pod)) else { return false };
+        let (Some(pod_cidr), Some(pod)) = (self.ruleset.pod_cidr, self.cluster.pods.get(pod)) else {
+            return false;
+        };
         let reported = self.addresses.reported_for(pod);
         !reported.is_empty() && !reported.into_iter().any(|address| pod_cidr.contains(address.into()))
     }

@@ -7,16 +7,15 @@
 //! chains.
 //!
 //! ```text
-//!   forward ─┬─ map egress, by source ─────▶ chain of the sender's policies ───┐
-//!   input ───┘                                                                 ├─ return: the next map decides
-//!   forward ─── map ingress, by destination ─▶ chain of the receiver's policies ─┘
-//!                                                            └─ goto deny_egress, deny_ingress: count and drop
+//!   prerouting ─┬─ map egress, by source ───────▶ chain of the sender's policies ───┬─ return: mark the packet
+//!               └─ map ingress, by destination ─▶ chain of the receiver's policies ─┴─ goto deny_…: count and drop
 //! ```
 //! - An accept of one direction is never final, because the other end's policies must also allow the
 //!   connection. So chains return instead of accepting.
-//! - `input` sees packets of pods to their own node. No chain in `output` judges packets: a node can always
-//!   reach its pods.
-//! - While no policy applies to a pod of the node, `forward` and `input` have no rules for policies. Each of
+//! - Routing rules discard the packets of restricted pods that lack the mark, so the policies fail closed if the table is
+//!   deleted. `forward` and `input` clear the mark.
+//! - No chain in `output` judges packets: a node can always reach its pods.
+//! - While no policy applies to a pod of the node, the base chains have no rules for policies. Each of
 //!   them would slow down all packets.
 //! - Packets without connection tracking are judged one by one, in both directions.
 //! - Policies with domain names add chains that show DNS packets to the agent (`domains.rs`).
@@ -65,9 +64,11 @@ pub const MAX_DENIALS: u32 = 4096;
 /// The maps from the address of a local pod to its chains.
 const EGRESS: &str = "egress";
 const INGRESS: &str = "ingress";
-/// The set with each local pod's address as both source and destination, because nftables cannot compare two
+/// The set with each restricted pod's address as both source and destination, because nftables cannot compare two
 /// fields.
 const ITSELF: &str = "itself";
+/// The map from each restricted pod to the chain that marks its allowed packets.
+const MARKS: &str = "marks";
 const PROTOCOLS_WITH_PORTS: &str = "protocols_with_ports";
 /// The first and the last IPv6 address of pods. No rule uses it: it shows a restarted agent to which range
 /// the rules apply.
@@ -125,6 +126,9 @@ pub fn table(ruleset: &Ruleset, table_family: TableFamily) -> Table {
         chains.extend(multicast::fixed_chains(ruleset));
     } else {
         sets.extend(flow_counters::sets(families(ruleset), Packets::Dropped));
+        for &family in families(ruleset) {
+            sets.push(Set::verdict_map(set_name(MARKS, family), vec![KeyField::address(family)]));
+        }
         chains.extend(inet_chains(ruleset));
         if ruleset.watches_dns() {
             sets.extend(domains::fixed_sets(ruleset));
@@ -179,8 +183,13 @@ fn fixed_elements(ruleset: &Ruleset, table_family: TableFamily) -> Vec<(String, 
     let mut sets = elements::of_fixed_sets(ruleset);
     if table_family == TableFamily::Bridge {
         sets.push((multicast::RECEIVERS.to_owned(), multicast::receivers(ruleset)));
-    } else if ruleset.watches_dns() {
-        sets.extend(families(ruleset).iter().map(|&family| domains::lookups(ruleset, family)));
+        return sets;
+    }
+    for &family in families(ruleset) {
+        sets.push((set_name(MARKS, family), elements::marks(ruleset, family)));
+        if ruleset.watches_dns() {
+            sets.push(domains::lookups(ruleset, family));
+        }
     }
     sets
 }

@@ -35,6 +35,8 @@ pub struct Ruleset {
     pub chains: BTreeMap<String, Arc<Chain>>,
     /// The sets by name.
     pub sets: BTreeMap<String, Elements>,
+    /// The IPv4 addresses that the mesh gives to pods. `None` if they are unknown.
+    pub pod_cidr: Option<Cidr>,
     /// The IPv6 addresses of pods. With `None`, the rules apply only to IPv4.
     pub ipv6: Option<Ipv6Range>,
     /// The IPv6 addresses of nodes and of blocks, by the name of their set.
@@ -164,6 +166,18 @@ impl Ruleset {
     /// Returns whether a policy applies to a pod of this node.
     pub fn restricts_pods(&self) -> bool {
         !self.egress.is_empty() || !self.ingress.is_empty()
+    }
+
+    /// Returns the addresses of the pods to which a policy applies, in both families.
+    pub fn restricted_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let twin = |pod| Some(IpAddr::V6(self.ipv6?.address(pod)?));
+        let pods = self.egress.keys().chain(self.ingress.keys());
+        pods.flat_map(move |&pod| [Some(pod.into()), twin(pod)]).flatten()
+    }
+
+    /// Returns the pod CIDR of each family.
+    pub fn pod_cidrs(&self) -> impl Iterator<Item = Cidr> {
+        self.pod_cidr.into_iter().chain(self.ipv6.map(Ipv6Range::cidr))
     }
 
     /// Returns whether the agent reads the DNS packets of some pods.

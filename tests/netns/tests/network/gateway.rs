@@ -16,7 +16,7 @@ use weave_netns::{AgentOptions, Family, Host, Pair, Pod, eventually, in_both_fam
 const INTERVAL: Duration = Duration::from_millis(2);
 
 /// Returns a host's address in the network between the nodes. Adds it first for IPv6.
-fn lan_address(host: &Host, family: Family) -> Result<IpAddr> {
+pub(crate) fn lan_address(host: &Host, family: Family) -> Result<IpAddr> {
     if family == Family::Ipv4 {
         return Ok(host.address().into());
     }

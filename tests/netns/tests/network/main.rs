@@ -13,6 +13,7 @@ mod ecn;
 mod encryption;
 mod exits;
 mod express_queue;
+mod firewall_reload;
 mod firewalls;
 mod flow_cache;
 mod flow_log;

@@ -4,6 +4,7 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use tokio::sync::mpsc;
+use weave_node::net::FailClosed;
 use weave_node::policy::table::PolicyTable;
 use weave_node::policy::{self, PolicyEngine, PolicyHandle};
 use weave_policy::Change;
@@ -58,13 +59,15 @@ impl Wiring {
             self.spawn_engine(settings, pods)
         } else if is_in_cluster {
             tracing::info!("network policies are not enforced (EXPECT_NPC)");
-            PolicyTable::open().and_then(|mut table| table.remove()).context(NO_ACCESS)?;
+            PolicyTable::open(self.node.policy_rules())
+                .and_then(|mut table| table.remove())
+                .context(NO_ACCESS)?;
             Ok(EngineAccess::default())
         } else if settings.has_container_policies() {
             // The directory of labels has all containers, so the engine needs no announcements of pods.
             self.spawn_engine(settings, PodChannels::closed())
         } else {
-            remove_earlier_policies(&self.paths.data_dir)?;
+            remove_earlier_policies(&self.paths.data_dir, self.node.policy_rules())?;
             Ok(EngineAccess::default())
         }
     }
@@ -72,7 +75,8 @@ impl Wiring {
     fn spawn_engine(&mut self, settings: &Settings, pods: PodChannels) -> Result<EngineAccess> {
         let (sender, changes) = mpsc::channel(POLICY_CHANGES);
         let PodChannels { announced, new_pods } = pods;
-        let inputs = policy::Inputs { changes, announced, new_pods, notes: self.notes.clone() };
+        let (notes, routing_rules) = (self.notes.clone(), self.node.policy_rules());
+        let inputs = policy::Inputs { changes, announced, new_pods, notes, routing_rules };
         let (mut engine, handle) =
             PolicyEngine::new(&self.paths.data_dir, self.paths.names, inputs).context(NO_ACCESS)?;
         engine.set_pod_cidr(settings.network.range);
@@ -92,11 +96,11 @@ impl Wiring {
 }
 
 /// Removes the rules and the files of an earlier run that had the policy engine.
-fn remove_earlier_policies(data_dir: &Path) -> Result<()> {
+fn remove_earlier_policies(data_dir: &Path, routing_rules: FailClosed) -> Result<()> {
     if FOLDER_POLICIES.at(data_dir).exists() || ENFORCED_POLICIES.at(data_dir).exists() {
         tracing::info!("network policies are no longer enforced, because --policy-dir is not set");
         let failed = "cannot remove the network policies of the last run";
-        PolicyTable::open().and_then(|mut table| table.remove()).context(failed)?;
+        PolicyTable::open(routing_rules).and_then(|mut table| table.remove()).context(failed)?;
         for file in [ENFORCED_POLICIES, RESOLUTIONS, FOLDER_POLICIES] {
             file.at(data_dir).remove()?;
         }

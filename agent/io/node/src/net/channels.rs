@@ -17,6 +17,7 @@ use weave_proto::{Cidr, Ipv6Range, PeerName};
 use weave_routes::forwarding::Forwarding;
 
 use super::error::NetError;
+use super::fail_closed::FailClosed;
 use super::forwarding::FirewallSnapshot;
 use crate::firewall::{Counters, DroppedPods};
 use crate::spec::{NodeSpec, RoutesSpec};
@@ -27,6 +28,7 @@ pub(super) struct ReconcilerChannels {
     pub(super) bridge: watch::Sender<Option<BridgeState>>,
     pub(super) health: watch::Sender<NodeHealth>,
     pub(super) forwarding: watch::Sender<Forwarding>,
+    pub(super) policy_rules: FailClosed,
 }
 
 /// A spec in two parts. Specs that differ only in their pods share the large part. So a new pod does not

@@ -19,6 +19,7 @@ use super::channels::{
     AttachRequest, BridgeState, DetachRequest, NodeHealth, ReconcilerChannels, Request, SharedSpec, publish,
 };
 use super::error::NetError;
+use super::fail_closed::FailClosed;
 use super::forwarding::FirewallSnapshot;
 use super::reconciler;
 use super::sysctl::{self, Sysctls};
@@ -50,6 +51,7 @@ pub struct NodeNetwork {
     bridge: watch::Receiver<Option<BridgeState>>,
     health: watch::Receiver<NodeHealth>,
     forwarding: watch::Receiver<Forwarding>,
+    policy_rules: FailClosed,
 }
 
 impl NodeNetwork {
@@ -61,15 +63,17 @@ impl NodeNetwork {
         let (bridge_sender, bridge) = watch::channel(None);
         let (health_sender, health) = watch::channel(NodeHealth::default());
         let (forwarding_sender, forwarding) = watch::channel(Forwarding::default());
+        let policy_rules = FailClosed::for_policies()?;
         let channels = ReconcilerChannels {
             spec: spec_receiver,
             requests: request_receiver,
             bridge: bridge_sender,
             health: health_sender,
             forwarding: forwarding_sender,
+            policy_rules: policy_rules.clone(),
         };
         reconciler::start(Sysctls::new(&settings.sysctl_root), channels)?;
-        Ok(Self { spec, requests, bridge, health, forwarding })
+        Ok(Self { spec, requests, bridge, health, forwarding, policy_rules })
     }
 
     /// Sets the desired state. If specs follow each other quickly, only the newest may be applied.
@@ -96,6 +100,11 @@ impl NodeNetwork {
     /// Returns a receiver of the routes that the encrypted tunnels must follow.
     pub fn watch_forwarding(&self) -> watch::Receiver<Forwarding> {
         self.forwarding.clone()
+    }
+
+    /// Returns the routing rules that keep network policies in force while their table is missing.
+    pub fn policy_rules(&self) -> FailClosed {
+        self.policy_rules.clone()
     }
 
     /// Returns the address to which the node translates `address`. A container can have additional addresses,

@@ -29,6 +29,8 @@ use super::rules::{MarkRule, RoutingRules};
 const OWN_PROTOCOL: RouteProtocol = RouteProtocol::Other(ROUTE_PROTOCOL);
 /// The position of the table in a route's header. All tables above 255 have the same value there.
 const TABLE_AT: usize = 4;
+/// The index of `lo` in every network namespace.
+const LOOPBACK_INDEX: u32 = 1;
 
 /// Where a route leads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,7 +38,14 @@ pub(super) enum Target {
     Throw,
     Blackhole,
     Unreachable,
-    Tunnel { device: u32, gateway: Option<IpAddr>, mtu: Option<u32> },
+    /// Discards the IPv4 packets from and to an address. The route has the type `multicast`, which the kernel accepts
+    /// neither for the destination of a unicast packet nor, whatever `rp_filter` is, for its source.
+    Martian,
+    Tunnel {
+        device: u32,
+        gateway: Option<IpAddr>,
+        mtu: Option<u32>,
+    },
 }
 
 /// The routes by their table and their destination.
@@ -185,6 +194,9 @@ fn route_message(key: (u32, Cidr), target: Target) -> Result<RouteMessage, Kerne
         Target::Throw => route.kind(RouteType::Throw).build(),
         Target::Blackhole => route.kind(RouteType::BlackHole).build(),
         Target::Unreachable => route.kind(RouteType::Unreachable).build(),
+        Target::Martian => {
+            route.kind(RouteType::Multicast).scope(RouteScope::Link).output_interface(LOOPBACK_INDEX).build()
+        }
         Target::Tunnel { device, gateway, mtu } => {
             let route = if gateway.is_some() { route.onlink() } else { route.scope(RouteScope::Link) };
             let mut message = route.output_interface(device).build();
@@ -221,6 +233,7 @@ pub(super) fn observe_routes(
                 RouteType::Throw => Target::Throw,
                 RouteType::BlackHole => Target::Blackhole,
                 RouteType::Unreachable => Target::Unreachable,
+                RouteType::Multicast => Target::Martian,
                 _ => Target::Tunnel { device: output_index_of(&message).unwrap_or(0), gateway, mtu },
             };
             let is_own = message.header.protocol == OWN_PROTOCOL && group.tables.contains(&table);

@@ -43,6 +43,7 @@ use self::schedule::Schedule;
 use super::channels::{ReconcilerChannels, Request, publish};
 use super::error::NetError;
 use super::exits::Exits;
+use super::fail_closed::{FailClosed, Protection};
 use super::forwarding::ForeignFirewalls;
 use super::kernel::Kernel;
 use super::macs::ChosenMacs;
@@ -129,6 +130,7 @@ struct Reconciler {
     foreign_firewalls: ForeignFirewalls,
     transit: Transit,
     exits: Exits,
+    closed_node_rules: FailClosed,
     health: Health,
 }
 
@@ -152,10 +154,14 @@ impl Reconciler {
     fn open(sysctls: Sysctls, channels: ReconcilerChannels) -> Result<Self, NetError> {
         let kernel = Kernel::open(sysctls)?;
         let firewall_watch = FirewallWatch::open(firewall::elements::TABLE, &kernel.netfilter)?;
+        let closed_node_rules = FailClosed::open(Protection::ClosedNode)?;
+        let own_ports =
+            vec![kernel.rtnetlink.port()?, closed_node_rules.port()?, channels.policy_rules.port()?];
         Ok(Self {
+            closed_node_rules,
             exits: Exits::open(&kernel, channels.forwarding.clone()),
             channels,
-            route_watch: RouteWatch::open(&kernel.rtnetlink)?,
+            route_watch: RouteWatch::open(own_ports)?,
             foreign_rule_watch: ForeignRuleWatch::open(&kernel.netfilter)?,
             kernel,
             watch_filter: WatchFilter::default(),

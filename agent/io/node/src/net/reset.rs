@@ -9,7 +9,7 @@ use std::io;
 use weave_kernel::names::{MULTICAST_VXLAN, TUN, VXLAN, VXLAN6};
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::packet_path::{
-    CHECK_TABLE, DOCTOR_TABLE, EXIT_RULES, HOLD_TABLE, POLICY_TABLE, PORTS_TABLE, PROBE_TABLE, ROUTES_TABLE,
+    CHECK_TABLE, DOCTOR_TABLE, HOLD_TABLE, POLICY_TABLE, PORTS_TABLE, PROBE_TABLE, ROUTES_TABLE, RULE_GROUPS,
     TABLE, TRANSIT_TABLE,
 };
 use weave_nftables::{Batch, IpFamily, TableFamily};
@@ -61,7 +61,7 @@ pub fn reset(names: &Names) -> Result<ResetReport, KernelError> {
     }
 
     if are_devices_gone {
-        remover.remove_exit_routing(families);
+        remover.remove_rule_groups(families);
         remover.remove_tables();
         for key in unreachable {
             remover.remove_route(key, Route::Unreachable);
@@ -133,11 +133,13 @@ impl Remover<'_> {
         }
     }
 
-    fn remove_exit_routing(&mut self, families: &[IpFamily]) {
-        match PolicyRouting::new(&EXIT_RULES).install(&self.rtnetlink, families) {
-            Ok(true) => self.report.removed.push("routing rules and tables for exit nodes".to_owned()),
-            Ok(false) => {}
-            Err(error) => self.report.errors.push(error),
+    fn remove_rule_groups(&mut self, families: &[IpFamily]) {
+        for group in RULE_GROUPS {
+            match PolicyRouting::new(group).install(&self.rtnetlink, families) {
+                Ok(true) => self.report.removed.push(format!("routing rules and tables for {}", group.name)),
+                Ok(false) => {}
+                Err(error) => self.report.errors.push(error),
+            }
         }
     }
 

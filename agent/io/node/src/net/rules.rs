@@ -100,7 +100,10 @@ impl RoutingRules {
 
     /// Returns the priority that the rules of a group must have.
     pub(super) fn priority_for(&self, group: &RuleGroup) -> u32 {
-        self.priorities().end - group.lead
+        // The rule for the pod CIDR keeps its priority when another program's rule is gone, and no group may follow it.
+        let ends = self.own.iter().map(|rule| rule.priority + POD_CIDR_RULE_LEAD);
+        let end = ends.fold(self.priorities().end, u32::min);
+        end.saturating_sub(group.lead).max(self.local.unwrap_or(0))
     }
 
     /// Returns whether the kernel has policy routing. It then has rules of its own.

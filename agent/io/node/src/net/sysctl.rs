@@ -120,8 +120,10 @@ const ARP_FOR_OWN_ADDRESSES: DesiredSetting = DesiredSetting::Value("1");
 const NO_GENERATED_ADDRESS: DesiredSetting = DesiredSetting::Value("1");
 
 /// Settings of each of the agent's devices, under `net/ipv4/conf/DEVICE/`.
-const IPV4_DEVICE: [(&str, DesiredSetting); 6] = [
+const IPV4_DEVICE: [(&str, DesiredSetting); 7] = [
     ("rp_filter", DesiredSetting::ReversePathNotStrict),
+    // The check of the reverse path meets the agent's routing rules, which need the packet's mark.
+    ("src_valid_mark", ON),
     // A new device gets this value from `default`, which can be 0 even if `ip_forward` is 1.
     (FORWARDING, ON),
     // Packets between pods of one node pass the bridge's address. A redirect would make a pod send directly to the
@@ -168,10 +170,6 @@ pub(crate) fn desired<'a>(
     for device in devices {
         for (name, value) in IPV4_DEVICE {
             settings.insert(SysctlKey::for_device(IpFamily::V4, device, name), value);
-        }
-        if options.has_routes && device != options.names.bridge {
-            // The node may have no route to a server behind an exit node, except for marked packets.
-            settings.insert(SysctlKey::for_device(IpFamily::V4, device, "src_valid_mark"), ON);
         }
         for &(name, value) in ipv6_device {
             settings.insert(SysctlKey::for_device(IpFamily::V6, device, name), value);

@@ -50,7 +50,7 @@ use super::domains::{DomainOptions, Domains};
 use super::saved::{Changed, SavedState};
 use super::table::PolicyTable;
 use super::warnings::{Enforcement, UnknownPods};
-use crate::net::{FirewallWatch, Pods};
+use crate::net::{FailClosed, FirewallWatch, Pods};
 
 /// The pause between two searches for existing connections that the policies forbid. With many connections, a
 /// search takes long. It may use a tenth of a processor.
@@ -76,6 +76,8 @@ pub struct Inputs {
     pub new_pods: mpsc::Sender<Vec<PodAddress>>,
     /// Warnings for the status.
     pub notes: Notes,
+    /// The routing rules that keep the policies in force while their table is missing.
+    pub routing_rules: FailClosed,
 }
 
 /// Enforces the policies.
@@ -128,7 +130,7 @@ impl PolicyEngine {
         let cluster = cluster.map(|saved| ClusterState { container_ranges: None, ..saved });
         let now = Instant::now();
 
-        let table = PolicyTable::open()?;
+        let table = PolicyTable::open(inputs.routing_rules.clone())?;
         let table_watch = table.watch()?;
         let last_run = LastRun { has_saved_policies: cluster.is_some(), has_rules: table.exists()? };
         let table = Arc::new(Mutex::new(table));

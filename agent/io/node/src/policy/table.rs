@@ -16,10 +16,10 @@ use weave_kernel::Netlink;
 use weave_kernel::nftables::{Drift, drift_by_set, elements, has_table};
 use weave_nftables::{Batch, Element, IpFamily, TableFamily, address_from};
 use weave_policy::{Compiler, Connection, Direction, Opening, Protocol, Ruleset, nftables};
-use weave_proto::{Ipv6Range, Names};
+use weave_proto::{Cidr, Ipv6Range, Names};
 
 use crate::firewall::elements::POLICY_TABLE;
-use crate::net::FirewallWatch;
+use crate::net::{FailClosed, FirewallWatch, Protected};
 
 #[cfg(test)]
 mod tests;
@@ -28,6 +28,8 @@ mod tests;
 #[derive(Debug)]
 pub struct PolicyTable {
     netfilter: Netlink,
+    /// Cuts the restricted pods off while the table is missing.
+    routing_rules: FailClosed,
     /// The table's content after the last change, plus any openings that the kernel has refused: see
     /// [`Self::add_openings`]. `None` if unknown.
     applied: Option<Ruleset>,
@@ -87,9 +89,10 @@ impl PolicyTable {
     ///
     /// # Errors
     /// Returns an error if the netlink socket cannot be opened.
-    pub fn open() -> io::Result<Self> {
+    pub fn open(routing_rules: FailClosed) -> io::Result<Self> {
         Ok(Self {
             netfilter: Netlink::open(NETLINK_NETFILTER)?,
+            routing_rules,
             applied: None,
             has_overwritten_change: false,
         })
@@ -101,10 +104,22 @@ impl PolicyTable {
     /// # Errors
     /// Returns an error if the kernel refuses. Then the old rules stay in force.
     pub fn apply(&mut self, desired: &Ruleset) -> io::Result<TableUpdate> {
-        let Some(applied) = &self.applied else { return self.adopt_or_replace(desired) };
-        if applied == desired {
+        if self.applied.as_ref() == Some(desired) {
             return Ok(TableUpdate::Unchanged);
         }
+        let protected = Protected {
+            names: desired.names,
+            pod_cidrs: desired.pod_cidrs().collect(),
+            addresses: desired.restricted_addresses().map(Cidr::host).collect(),
+        };
+        self.routing_rules.narrow(&protected);
+        let update = self.write(desired)?;
+        self.routing_rules.set(protected);
+        Ok(update)
+    }
+
+    fn write(&mut self, desired: &Ruleset) -> io::Result<TableUpdate> {
+        let Some(applied) = &self.applied else { return self.adopt_or_replace(desired) };
         if let Some(transaction) = nftables::difference(applied, desired) {
             match self.send_changes(&transaction) {
                 Ok(()) => {
@@ -224,6 +239,7 @@ impl PolicyTable {
     /// Returns an error if the kernel refuses.
     pub fn remove(&mut self) -> io::Result<()> {
         self.applied = None;
+        self.routing_rules.narrow(&Protected::default());
         let mut batch = Batch::new();
         for table_family in [TableFamily::Inet, TableFamily::Bridge] {
             if self.has_table(table_family)? {

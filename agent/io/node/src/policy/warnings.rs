@@ -45,8 +45,8 @@ impl Enforcement {
         }
         if self.restored.is_some_and(|at| now < at + RESTORED_LIFETIME) {
             found.push(
-                "another program has changed the table weave_policy, so network policies were not in force for a moment; \
-                 the rules are restored: remove `flush ruleset` from the host's firewall configuration"
+                "another program has changed the table weave_policy, which pauses the connections of pods or lifts their \
+                 policies; the rules are restored: let that program change only its own tables"
                     .to_owned(),
             );
         }

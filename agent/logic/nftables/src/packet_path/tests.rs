@@ -21,10 +21,7 @@ fn position(stage: &Stage) -> (bool, u32, i32, i32) {
 #[test]
 fn stages_are_listed_in_the_order_of_the_kernel_without_a_tie() {
     for pair in STAGES.windows(2) {
-        // These two only drop, and exist for a moment, so their order does not matter.
-        let may_tie = [UNCOVERED_IPV6_INPUT, UNCOVERED_IPV6_FORWARD].contains(&pair[1]);
-        let (first, second) = (position(&pair[0]), position(&pair[1]));
-        assert!(first < second || (may_tie && first == second), "{pair:#?}");
+        assert!(position(&pair[0]) < position(&pair[1]), "{pair:#?}");
     }
 }
 
@@ -32,6 +29,7 @@ fn stages_are_listed_in_the_order_of_the_kernel_without_a_tie() {
 fn mark_bits_queues_and_routing_tables_do_not_overlap() {
     let bits: u32 = PACKET_MARKS.iter().map(|mark| mark.mask.count_ones()).sum();
     assert_eq!(PACKET_MARKS.iter().fold(0, |all, mark| all | mark.mask).count_ones(), bits);
+    assert_eq!(FOREIGN_MARKS.count_ones() + bits, u32::BITS);
     assert_ne!(DNS_QUEUE, HOLD_QUEUE);
 
     let mut tables = BTreeSet::new();
@@ -68,9 +66,10 @@ fn write_rules(page: &mut String) -> std::fmt::Result {
         page,
         "\n## Routing rules\n\n| priority | mark | tables | purpose and position |\n|---|---|---|---|"
     )?;
-    for RuleGroup { mark, tables, lead, reason } in RULE_GROUPS {
+    for RuleGroup { mark, tables, lead, reason, .. } in RULE_GROUPS {
         let (first, last) = (tables.start, tables.end - 1);
-        writeln!(page, "| N − {lead} | `{:#010x}` | {first} to {last} | {reason} |", mark.mask)?;
+        let tables = if first == last { first.to_string() } else { format!("{first} to {last}") };
+        writeln!(page, "| N − {lead} | `{:#010x}` | {tables} | {reason} |", mark.mask)?;
     }
     writeln!(
         page,

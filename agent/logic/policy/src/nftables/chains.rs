@@ -4,12 +4,14 @@
 //! The table for multicast repeats some of them.
 
 use weave_nftables::flow_counters::{self, CounterSet, Packets};
-use weave_nftables::uapi::{IFNAMSIZ, PACKET_HOST};
-use weave_nftables::{Chain, Field, Icmpv6, IpFamily, Rule, Verdict, octets, packet_path};
+use weave_nftables::packet_path::{self, FOREIGN_MARKS, POLICY_MARK};
+use weave_nftables::uapi::{IFNAMSIZ, PACKET_HOST, RTN_LOCAL};
+use weave_nftables::{Chain, Field, Icmpv6, IpFamily, Rule, Verdict, octets};
 use weave_proto::Ipv6Range;
 
 use super::{
-    EGRESS, FORBIDDEN, INGRESS, PORT, PROTOCOLS_WITH_PORTS, denials_set, deny_chain, families, set_name,
+    EGRESS, FORBIDDEN, INGRESS, ITSELF, MARKS, PORT, PROTOCOLS_WITH_PORTS, denials_set, deny_chain, families,
+    set_name,
 };
 use crate::{Direction, Ruleset};
 
@@ -17,66 +19,137 @@ use crate::{Direction, Ruleset};
 const ESTABLISHED_OR_RELATED: u32 = (1 << 1) | (1 << 2);
 /// The chain that drops IPv6 packets of pods whose address is outside the ruleset's range.
 const UNCOVERED_IPV6: &str = "uncovered_ipv6";
+const JUDGE_AND_MARK: &str = "judge_and_mark";
+pub(super) const MARK_ALLOWED: &str = "mark_allowed";
+const VERDICT: &str = "apply_policies";
 const NOTE_UNTRACKED: &str = "note_untracked";
 
 /// Returns the fixed chains of the table `inet`, without those for domain names.
 pub(super) fn inet_chains(ruleset: &Ruleset) -> Vec<Chain> {
     let families = families(ruleset);
-    let mut chains = vec![
-        forward_chain(ruleset),
-        input_chain(ruleset),
+    let mut chains = base_chains(ruleset);
+    chains.extend([
+        judge_and_mark(families),
+        mark_allowed(ruleset),
+        verdict(families),
         count_and_deny(Direction::Egress, families),
         count_and_deny(Direction::Ingress, families),
         drop_uncovered_ipv6(ruleset),
         note_untracked(ruleset),
         // No packet comes here. The kernel reserves room for labels only while a rule sets them.
         Chain { name: "reserve_labels".into(), hook: None, rules: vec![Rule::new().set_labels(FORBIDDEN)] },
-    ];
+    ]);
     chains.extend(flow_counters::chains(families, Packets::Dropped));
     chains
 }
 
-/// Returns the rules with which both base chains begin. Only the first packet of a connection gets past them.
-fn rules_for_open_connections() -> Vec<Rule> {
-    let state = Field::CONNECTION_STATE.masked(ESTABLISHED_OR_RELATED.to_ne_bytes());
+/// Returns the base chains. While no policy applies to a pod of the node, they have no rules for policies.
+pub(super) fn base_chains(ruleset: &Ruleset) -> Vec<Chain> {
+    let note_untracked = flow_counters::untracked().verdict(jump(NOTE_UNTRACKED));
+    let (mut prerouting, mut forward, mut input) = (Vec::new(), Vec::new(), Vec::new());
+    if ruleset.restricts_pods() {
+        for &family in families(ruleset) {
+            for end in [family.source(), family.destination()] {
+                let restricted = Rule::new().ip(family).within([end.clone(), end], &set_name(ITSELF, family));
+                prerouting.push(restricted.goto(JUDGE_AND_MARK));
+            }
+        }
+
+        let mut after_routing = clear_mark(ruleset);
+        after_routing.push(Rule::new().ipv6().verdict(jump(UNCOVERED_IPV6)));
+        forward.clone_from(&after_routing);
+        input = after_routing;
+        // Broadcasts and multicast, which are never replies, come here if they are for the node, or if br_netfilter shows them to this family.
+        let not_unicast = Rule::new().differs(Field::PACKET_TYPE, [PACKET_HOST]).verdict(jump(VERDICT));
+        forward.push(not_unicast.clone());
+        input.push(not_unicast);
+    }
+    forward.push(note_untracked);
     vec![
-        Rule::new().differs(Field::CONNECTION_LABELS.masked(FORBIDDEN), [0; 16]).drop(),
-        Rule::new().ipv6().verdict(Verdict::Jump(UNCOVERED_IPV6.to_owned())),
-        Rule::new().differs(state, [0; 4]).accept(),
+        packet_path::POLICIES.chain(prerouting),
+        packet_path::POLICIES_FORWARD.chain(forward),
+        packet_path::POLICIES_TO_NODE.chain(input),
     ]
 }
 
-/// Returns the base chain that applies the policies of both ends to routed packets.
-pub(super) fn forward_chain(ruleset: &Ruleset) -> Chain {
-    let note_untracked = flow_counters::untracked().verdict(Verdict::Jump(NOTE_UNTRACKED.to_owned()));
-    if !ruleset.restricts_pods() {
-        return packet_path::POLICIES.chain(vec![note_untracked]);
+/// Returns the chain that drops a denied packet, and leads an allowed one to [`mark_allowed`]. Both happen in one base
+/// chain, so that no packet gets the mark and then finds the policies gone.
+fn judge_and_mark(families: &[IpFamily]) -> Chain {
+    let mut rules = vec![
+        // The bridge makes a copy for each receiver, and the table for multicast judges these.
+        Rule::new().differs(Field::PACKET_TYPE, [PACKET_HOST]).accept(),
+        forbidden_connection().drop(),
+        open_connection().goto(MARK_ALLOWED),
+        Rule::new().verdict(jump(VERDICT)),
+    ];
+    // When the table is deleted, its maps become empty while packets still pass its rules. The policies then allow a packet
+    // by mistake, but these maps are empty too.
+    for &family in families {
+        for end in [family.source(), family.destination()] {
+            rules.push(Rule::new().ip(family).map(end, &set_name(MARKS, family)));
+        }
     }
+    Chain { name: JUDGE_AND_MARK.into(), hook: None, rules }
+}
 
-    let mut rules = rules_for_open_connections();
-    rules.push(note_untracked);
-    for &family in families(ruleset) {
+/// Returns the chain that sets the bit for which routing rules ask.
+fn mark_allowed(ruleset: &Ruleset) -> Chain {
+    let bit = POLICY_MARK.mask;
+    let rules = markable(ruleset, 0).map(|rule| rule.set_mark(bit, bit).accept()).collect();
+    Chain { name: MARK_ALLOWED.into(), hook: None, rules }
+}
+
+/// Returns the rules that undo [`mark_allowed`].
+fn clear_mark(ruleset: &Ruleset) -> Vec<Rule> {
+    let bit = POLICY_MARK.mask;
+    markable(ruleset, bit).map(|rule| rule.set_mark(bit, 0)).collect()
+}
+
+/// Matches the packets whose mark may get a further bit: no other program has marked them, or they stay within the pod
+/// CIDR, to which other programs' routing rules do not apply. They must also have the bits of `set`.
+fn markable(ruleset: &Ruleset, set: u32) -> impl Iterator<Item = Rule> {
+    let rule = if set == 0 { Rule::new() } else { Rule::new().has_mark(set, set) };
+    let between_pods = ruleset.pod_cidrs().map(move |pod_cidr| {
+        let family = IpFamily::of(pod_cidr.first());
+        [family.source(), family.destination()].into_iter().fold(rule.clone().ip(family), |rule, end| {
+            let (field, prefix) = end.leading(&octets(pod_cidr.first()), pod_cidr.prefix());
+            rule.equals(field, prefix)
+        })
+    });
+    [Rule::new().has_mark(FOREIGN_MARKS | set, set)].into_iter().chain(between_pods)
+}
+
+/// Returns the chain that applies the policies of both ends to a connection's first packet. An allowed packet returns.
+fn verdict(families: &[IpFamily]) -> Chain {
+    let mut rules = Vec::new();
+    for &family in families {
+        if family == IpFamily::V6 {
+            // A pod may always find its gateway, as it may with ARP.
+            let solicitation = Rule::new().ipv6().icmpv6(Icmpv6::NeighbourSolicitation);
+            let unicast = solicitation.clone().equals(Field::PACKET_TYPE, [PACKET_HOST]);
+            rules.push(solicitation.differs(Field::PACKET_TYPE, [PACKET_HOST]).verdict(Verdict::Return));
+            rules.push(
+                unicast.equals(Field::DESTINATION_TYPE, RTN_LOCAL.to_ne_bytes()).verdict(Verdict::Return),
+            );
+        }
         rules.push(jump_to_sender(family));
         rules.push(Rule::new().ip(family).map(family.destination(), &set_name(INGRESS, family)));
     }
-    packet_path::POLICIES.chain(rules)
+    Chain { name: VERDICT.into(), hook: None, rules }
 }
 
-/// Returns the base chain that applies the sender's policies to packets for the node itself.
-pub(super) fn input_chain(ruleset: &Ruleset) -> Chain {
-    if !ruleset.restricts_pods() {
-        return packet_path::POLICIES_TO_NODE.chain(Vec::new());
-    }
+/// Matches the packets of a connection that a change of the policies has forbidden.
+fn forbidden_connection() -> Rule {
+    Rule::new().differs(Field::CONNECTION_LABELS.masked(FORBIDDEN), [0; 16])
+}
 
-    let mut rules = rules_for_open_connections();
-    for &family in families(ruleset) {
-        if family == IpFamily::V6 {
-            // A pod may always find its gateway, as it may with ARP.
-            rules.push(Rule::new().ipv6().icmpv6(Icmpv6::NeighbourSolicitation).accept());
-        }
-        rules.push(jump_to_sender(family));
-    }
-    packet_path::POLICIES_TO_NODE.chain(rules)
+/// Matches all packets of a connection except the first.
+fn open_connection() -> Rule {
+    Rule::new().differs(Field::CONNECTION_STATE.masked(ESTABLISHED_OR_RELATED.to_ne_bytes()), [0; 4])
+}
+
+fn jump(chain: &str) -> Verdict {
+    Verdict::Jump(chain.to_owned())
 }
 
 /// Returns the chain [`deny_chain`], which first counts the connection for the flow log.
@@ -86,8 +159,7 @@ fn count_and_deny(direction: Direction, families: &[IpFamily]) -> Chain {
     chain
 }
 
-/// Returns the chain that lists the pods with untracked packets, which the flow log misses. While policies
-/// apply, `forward` accepts established connections first, so the check does not slow them down.
+/// Returns the chain that lists the pods with untracked packets, which the flow log misses.
 fn note_untracked(ruleset: &Ruleset) -> Chain {
     let padded_bridge = padded_name(ruleset.names.bridge);
     let from_pod =

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use weave_nftables::{Batch, Chain, Element, Field, IpFamily, Rule, TableFamily, packet_path};
 use weave_proto::{Ipv6Range, Names};
 
-use super::chains::{forward_chain, input_chain, ipv6_prefix};
+use super::chains::{base_chains, ipv6_prefix};
 use super::compiled::{has_twin, kernel_chain, kernel_sets};
 use super::elements::SetEncoder;
 use super::{
@@ -76,8 +76,7 @@ pub fn difference(old: &Ruleset, new: &Ruleset) -> Option<Vec<Vec<u8>>> {
 
     let mut batch = Batch::new();
     if new.restricts_pods() != old.restricts_pods() {
-        let base_chains = vec![forward_chain(new), input_chain(new)];
-        batch.replace_rules(&new_table(TableFamily::Inet, Vec::new(), base_chains));
+        batch.replace_rules(&new_table(TableFamily::Inet, Vec::new(), base_chains(new)));
     }
     if new.watches_dns() && !old.watches_dns() {
         start_watching_dns(&mut batch, new);
@@ -97,10 +96,10 @@ pub fn difference(old: &Ruleset, new: &Ruleset) -> Option<Vec<Vec<u8>>> {
     Some(batch.finish())
 }
 
-/// Returns whether the families or multicast change, or the type of a set's key. The kernel cannot change
+/// Returns whether the pod CIDRs or multicast change, or the type of a set's key. The kernel cannot change
 /// that type.
 fn needs_replacement(old: &Ruleset, new: &Ruleset) -> bool {
-    if old.ipv6 != new.ipv6 || old.multicast_range != new.multicast_range {
+    if old.pod_cidr != new.pod_cidr || old.ipv6 != new.ipv6 || old.multicast_range != new.multicast_range {
         return true;
     }
     new.sets.iter().any(|(name, set)| {

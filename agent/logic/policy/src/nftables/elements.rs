@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use weave_nftables::{Element, IpFamily, TableFamily, Verdict, octets};
 use weave_proto::Ipv6Range;
 
+use super::chains::MARK_ALLOWED;
 use super::multicast_blocks::clip_block;
 use super::{EGRESS, INGRESS, IPV6_RANGE, ITSELF, PROTOCOLS, PROTOCOLS_WITH_PORTS, families, set_name};
 use crate::{Elements, PodPort, PortRange, Protocol, Ruleset};
@@ -43,6 +44,14 @@ pub(super) fn of_fixed_sets(ruleset: &Ruleset) -> Vec<(String, Vec<Element>)> {
         sets.push((IPV6_RANGE.to_owned(), vec![range_element(range)]));
     }
     sets
+}
+
+/// Returns the elements of the map that leads each restricted pod's allowed packets to their mark.
+pub(super) fn marks(ruleset: &Ruleset, family: IpFamily) -> Vec<Element> {
+    let pods: BTreeSet<_> =
+        ruleset.restricted_addresses().filter(|&pod| IpFamily::of(pod) == family).collect();
+    let verdict = Some(Verdict::Goto(MARK_ALLOWED.to_owned()));
+    pods.into_iter().map(|pod| Element { verdict: verdict.clone(), ..Element::new(octets(pod)) }).collect()
 }
 
 /// Returns a pod's address in one family. `None` if it has none in that family.

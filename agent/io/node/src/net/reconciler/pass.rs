@@ -19,6 +19,7 @@ use super::Reconciler;
 use super::schedule::FinishedPass;
 use crate::net::channels::{BridgeState, publish};
 use crate::net::error::{NetError, Problem};
+use crate::net::fail_closed::Protected;
 use crate::net::observe::{ObservedState, Scope};
 use crate::net::plan::{Plan, plan, steps_on_existing_devices};
 use crate::net::state::{DesiredState, TUNNEL_DEVICES};
@@ -69,12 +70,19 @@ impl Reconciler {
             self.known.on_complete_pass();
         }
         let Some(spec) = self.current_spec(scope) else { return Ok(()) };
+        let closed = closed_ranges(&spec);
+        self.closed_node_rules.narrow(&closed);
         let mut problems = match desired::desired(&spec) {
             Ok(desired) => self.apply(&desired, scope)?,
             Err(error) => vec![Problem::of_node(&error)],
         };
         // This follows `apply`, which takes the queued notifications as handled.
         problems.extend(self.update_transit().err().map(|error| Problem::of_node(&error)));
+        self.closed_node_rules.set(closed);
+        for rules in [&self.channels.policy_rules, &self.closed_node_rules] {
+            problems
+                .extend(rules.repair(scope == Scope::Complete).err().map(|error| Problem::of_node(&error)));
+        }
         self.exits.forget_kernel();
         problems.extend(self.update_exits().err().map(|error| Problem::of_node(&error)));
 
@@ -208,6 +216,14 @@ impl Reconciler {
             has_foreign_devices: self.transit.is_limited(),
         };
     }
+}
+
+/// Returns the addresses to which other hosts must not route packets through this node.
+fn closed_ranges(spec: &NodeSpec) -> Protected {
+    let pod_cidrs: Vec<_> = spec.pod_ranges().collect();
+    let addresses =
+        if spec.options.is_gateway { BTreeSet::new() } else { pod_cidrs.iter().copied().collect() };
+    Protected { names: spec.options.names, pod_cidrs, addresses }
 }
 
 /// Returns the state of the bridge. `None` if it does not exist.

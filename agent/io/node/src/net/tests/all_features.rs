@@ -83,6 +83,7 @@ fn policies() -> Ruleset {
         sets: [("names".to_owned(), Elements::Domains(Arc::clone(&patterns)))].into(),
         domain_sets: [(POD, [("names".into(), patterns)].into())].into(),
         resolvers: [ip("192.168.77.53")].into(),
+        pod_cidr: Some(mesh_range),
         ipv6: options.ipv6,
         multicast_range: Some(mesh_range),
         ..Ruleset::default()
@@ -133,13 +134,14 @@ fn node_with_every_feature_matches_the_golden_listing() {
     let host = Host::new();
     // A new namespace inherits the machine's setting, and a router needs no table for transit.
     host.shell("echo 0 > /proc/sys/net/ipv4/ip_forward");
+    host.run("ip link set lo up");
     let node = host.node();
     apply(&node, node_spec());
     block_on(node.set_routes(routes())).unwrap();
     block_on(node.wait_applied()).unwrap();
     let hold = PacketHold::default();
     host.inside(|| {
-        PolicyTable::open().unwrap().apply(&policies()).unwrap();
+        PolicyTable::open(node.policy_rules()).unwrap().apply(&policies()).unwrap();
         let ports = HostPortTable::open(Precedence::Pods, Notes::default()).unwrap();
         block_on(ports.set(host_ports())).unwrap();
         hold.set(&[POD.into()].into(), Duration::ZERO, &Notes::default()).unwrap();

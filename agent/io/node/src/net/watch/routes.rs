@@ -7,7 +7,7 @@ use netlink_packet_core::NLM_F_REPLACE;
 use netlink_sys::protocols::NETLINK_ROUTE;
 use weave_kernel::KernelError;
 use weave_kernel::names::is_own_device;
-use weave_kernel::netlink::{Header, Netlink, read_u32};
+use weave_kernel::netlink::{Header, read_u32};
 use weave_kernel::uapi::*;
 use weave_nftables::octets;
 use weave_proto::ipv6::to_ipv4;
@@ -140,14 +140,13 @@ impl WatchFilter {
 /// Waits for changes of devices, addresses, routes, neighbours and settings.
 pub(in crate::net) struct RouteWatch {
     subscription: Subscription,
-    /// The port number of the socket by which the agent changes routes.
-    own_port: u32,
+    own_ports: Vec<u32>,
 }
 
 impl RouteWatch {
-    /// `own` is the socket by which the agent changes routes. Must be called in a tokio runtime.
-    pub(in crate::net) fn open(own: &Netlink) -> Result<Self, KernelError> {
-        Ok(Self { subscription: Subscription::open(NETLINK_ROUTE, &ROUTE_GROUPS)?, own_port: own.port()? })
+    /// `own_ports` are those of the sockets by which the agent changes routes and rules. Must be called in a tokio runtime.
+    pub(in crate::net) fn open(own_ports: Vec<u32>) -> Result<Self, KernelError> {
+        Ok(Self { subscription: Subscription::open(NETLINK_ROUTE, &ROUTE_GROUPS)?, own_ports })
     }
 
     /// Also receives notifications about IPv6 from now on.
@@ -158,7 +157,7 @@ impl RouteWatch {
     /// Waits for a notification that the filter matches. Returns which objects may have changed.
     pub(in crate::net) async fn changed(&mut self, filter: &WatchFilter) -> Scope {
         let classify = &mut |header, payload: &[u8]| {
-            if is_own_route_change(self.own_port, header) { None } else { filter.scope(header, payload) }
+            if is_own_route_change(&self.own_ports, header) { None } else { filter.scope(header, payload) }
         };
         self.subscription.wait(Scope::Complete, classify).await
     }
@@ -169,15 +168,16 @@ impl RouteWatch {
         let keys = executed.iter().filter_map(neighbour_key).collect();
         self.subscription.drain(Scope::Complete, &mut |header, payload| {
             let is_own =
-                is_own_route_change(self.own_port, header) || is_about_neighbour(&keys, header, payload);
+                is_own_route_change(&self.own_ports, header) || is_about_neighbour(&keys, header, payload);
             if is_own { None } else { filter.scope(header, payload) }
         })
     }
 }
 
-/// Returns whether a notification is about a route that the socket with this port number has changed.
-const fn is_own_route_change(own_port: u32, header: Header) -> bool {
-    matches!(header.kind, RTM_NEWROUTE | RTM_DELROUTE) && header.sender == own_port
+/// Returns whether a notification is about a route or rule that a socket with one of these port numbers has changed.
+fn is_own_route_change(own_ports: &[u32], header: Header) -> bool {
+    matches!(header.kind, RTM_NEWROUTE | RTM_DELROUTE | RTM_NEWRULE | RTM_DELRULE)
+        && own_ports.contains(&header.sender)
 }
 
 /// Returns the IP address of the neighbour, or the MAC address of the forwarding entry, that a step changes.

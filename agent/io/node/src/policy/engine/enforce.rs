@@ -31,7 +31,7 @@ impl PolicyEngine {
             Ok(TableUpdate::Unchanged) => {}
             Ok(TableUpdate::Written) => {
                 tracing::warn!("restored the rules for network policies, which had been changed");
-                // The status says that policies were not in force, which is true only if there are any.
+                // Without a policy, the change had no effect.
                 if self.has_any_policy() {
                     self.enforcement.restored = Some(now);
                 }

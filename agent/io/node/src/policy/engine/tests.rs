@@ -32,7 +32,7 @@ impl Task {
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let (changes, received) = mpsc::channel(8);
         let (announced, received_pods) = mpsc::channel(8);
-        let inputs = inputs(received, received_pods);
+        let inputs = host.inside(|| inputs(received, received_pods));
         let data_dir = data_dir.to_owned();
         let tokio = runtime.handle().clone();
         let (engine, handle) = host
@@ -103,8 +103,10 @@ impl Task {
     }
 }
 
+/// Must be called in the namespace of the test.
 fn inputs(changes: mpsc::Receiver<Change>, announced: mpsc::Receiver<PodAddress>) -> Inputs {
-    Inputs { changes, announced, notes: Notes::default(), new_pods: mpsc::channel(1).0 }
+    let routing_rules = FailClosed::for_policies().unwrap();
+    Inputs { changes, announced, routing_rules, notes: Notes::default(), new_pods: mpsc::channel(1).0 }
 }
 
 fn port() -> PodPort {
@@ -260,9 +262,9 @@ fn task_sleeps_while_it_waits_for_the_api_server() {
     let _lab = lab();
     let dir = tempfile::tempdir().unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let inputs = inputs(mpsc::channel(1).1, mpsc::channel(1).1);
     let before = Instant::now();
     let due = Host::new().inside(move || {
+        let inputs = inputs(mpsc::channel(1).1, mpsc::channel(1).1);
         runtime.block_on(async { PolicyEngine::new(dir.path(), &USUAL, inputs).unwrap().0.next_work() })
     });
     assert!(due >= before + DENIALS_INTERVAL);
@@ -274,8 +276,8 @@ fn nothing_is_saved_before_the_policies_are_known() {
     let _lab = lab();
     let dir = tempfile::tempdir().unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let inputs = inputs(mpsc::channel(1).1, mpsc::channel(1).1);
     let due = Host::new().inside(move || {
+        let inputs = inputs(mpsc::channel(1).1, mpsc::channel(1).1);
         runtime.block_on(async {
             let mut engine = PolicyEngine::new(dir.path(), &USUAL, inputs).unwrap().0;
             engine.handle(Request::Attach {

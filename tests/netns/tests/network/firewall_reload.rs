@@ -1,0 +1,384 @@
+//! Policies and a closed node stay in force while `nft flush ruleset` has deleted the agent's tables, and the routing rules
+//! that ensure this get along with other programs.
+
+use std::net::{IpAddr, UdpSocket};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Result, anyhow, ensure};
+use weave_netns::capture::Capture;
+use weave_netns::cni::INTERFACE;
+use weave_netns::exits::{Lan, PRINTER, ensure_source, wait_source};
+use weave_netns::host::UPLINK;
+use weave_netns::ns::format_mac;
+use weave_netns::probe::{self, Flow, PORT, Probe, Server};
+use weave_netns::program::Version;
+use weave_netns::wait::{ensure_at_most, until};
+use weave_netns::{Family, Host, Lab, Pod, eventually, in_both_families, run_in_lab};
+
+use crate::gateway::{lan_address, publish};
+
+/// The interval of a flow that is busy enough for the flow cache.
+const INTERVAL: Duration = Duration::from_millis(2);
+/// Only packets that must not arrive go to this port.
+const DENIED_PORT: u16 = 9;
+/// `db` accepts only the namespace `app`, and may connect only to that namespace.
+const POLICY: &str = "apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {name: closed, namespace: db}
+spec:
+  podSelector: {}
+  ingress: [{from: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: app}}}]}]
+  egress: [{to: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: app}}}]}]
+";
+/// A firewall that gives all packets its own mark, as late as the usual priorities allow.
+const OVERWRITES_MARKS: &str = "table inet other { chain marks {
+    type filter hook prerouting priority 300; meta mark set 0x17
+}; }";
+
+/// A locked mesh, whose nodes are closed. All pods but `remote` are on the node `a`, and the policy selects only `db`.
+struct Shop {
+    a: Arc<Host>,
+    /// The admin node.
+    b: Arc<Host>,
+    neighbour: Arc<Host>,
+    /// The addresses of `a` and of the neighbour in their network.
+    gateway: IpAddr,
+    outside: IpAddr,
+    db: Pod,
+    app: Pod,
+    other: Pod,
+    remote: Pod,
+    _servers: Vec<Server>,
+}
+
+impl Shop {
+    fn new(lab: &Lab, family: Family) -> Result<Self> {
+        let [b, a] = lab.locked_mesh(["b", "a"], &[])?;
+        let neighbour = lab.host("neighbour")?;
+        let (gateway, outside) = (lan_address(&a, family)?, lan_address(&neighbour, family)?);
+        let (db, app, other) = (a.pod_in("db")?, a.pod_in("app")?, a.pod_in("other")?);
+        let remote = b.pod_in("remote")?;
+        let mut servers = vec![Server::start_at(&*neighbour.ns()?, "neighbour", (outside, PORT).into())?];
+        for pod in [&db, &app, &other, &remote] {
+            servers.push(pod.serve()?);
+            neighbour.ns()?.ip(&format!("route add {} via {gateway}", pod.ip()))?;
+        }
+        let shop = Self { a, b, neighbour, gateway, outside, db, app, other, remote, _servers: servers };
+
+        eventually("the pods of both nodes reach db", || {
+            Probe::tcp(shop.remote.ns(), shop.db.service()).reply()
+        })?;
+        Probe::tcp(shop.other.ns(), shop.db.service()).reply()?;
+        shop.apply(POLICY)?;
+        eventually("the policy is in force", || {
+            Probe::tcp(shop.other.ns(), shop.db.service()).ensure_dropped()
+        })?;
+        Ok(shop)
+    }
+
+    fn apply(&self, policy: &str) -> Result<()> {
+        let file = self.b.folder().join("policy.yaml");
+        std::fs::write(&file, policy)?;
+        self.b.weave(&["policy", "apply", "--yes", &file.display().to_string()]).map(drop)
+    }
+
+    /// Checks each way that the policy and the closed node allow.
+    fn ensure_healthy(&self) -> Result<()> {
+        let (node, neighbour) = (self.a.ns()?, self.neighbour.ns()?);
+        probe::reach(self.app.ns(), self.db.service(), "db")?;
+        probe::reach(&node, self.db.service(), "db")?;
+        probe::reach(self.remote.ns(), self.other.service(), "other")?;
+        probe::reach(self.other.ns(), (self.outside, PORT).into(), "neighbour")?;
+        let published = publish(&node, (self.gateway, 30080).into(), self.other.service())?;
+        probe::reach(&neighbour, published, "other").map(drop)
+    }
+
+    /// Starts to send what the policy or the closed node denies, between pods or also from and to the neighbour.
+    fn send_denied(&self, with_neighbour: bool) -> Result<Denied> {
+        let neighbour = self.neighbour.ns()?;
+        let filter = format!("udp dst port {DENIED_PORT}");
+        let mut captures = vec![Capture::inbound(&neighbour, UPLINK, &filter)?];
+        for pod in [&self.db, &self.other, &self.remote] {
+            captures.push(Capture::inbound(pod.ns(), INTERFACE, &filter)?);
+        }
+
+        let (db, other, remote) = (&self.db, &self.other, &self.remote);
+        let mut ways = vec![
+            (other.ns(), db.ip()),
+            (remote.ns(), db.ip()),
+            (db.ns(), other.ip()),
+            (db.ns(), remote.ip()),
+        ];
+        if with_neighbour {
+            ways.extend([(db.ns(), self.outside), (&*neighbour, db.ip()), (&*neighbour, other.ip())]);
+        }
+        let flows = ways.into_iter().map(|(from, to)| Flow::udp(from, (to, DENIED_PORT).into(), INTERVAL));
+        Ok(Denied { flows: flows.collect::<Result<_>>()?, captures })
+    }
+
+    /// Returns the routing rules of `a` that compare marks.
+    fn rules(&self) -> Result<Vec<String>> {
+        let listed = self.a.ns()?.ip("-4 rule")? + &self.a.ns()?.ip("-6 rule")?;
+        Ok(listed
+            .lines()
+            .filter(|rule| rule.contains("proto 87") && rule.contains("fwmark"))
+            .map(Into::into)
+            .collect())
+    }
+
+    /// Flushes the ruleset under a stopped agent, loads the host's `firewall`, and checks who still reaches whom.
+    fn flush_without_agent(&self, firewall: &str) -> Result<()> {
+        self.a.stop_agent()?;
+        let node = self.a.ns()?;
+        node.nft(&format!("flush ruleset\n{firewall}"))?;
+        Probe::tcp(self.app.ns(), self.db.service()).ensure_dropped()?;
+        probe::reach(&node, self.db.service(), "db")?;
+        probe::reach(self.app.ns(), self.other.service(), "other").map(drop)
+    }
+}
+
+/// Packets that must not arrive, and the captures at their destinations.
+struct Denied {
+    flows: Vec<Flow>,
+    captures: Vec<Capture>,
+}
+
+impl Denied {
+    fn ensure_none_arrived(self) -> Result<()> {
+        for flow in self.flows {
+            let report = flow.finish()?;
+            ensure!(report.sent > report.refused, "nothing was sent: {report:?}");
+        }
+        for capture in self.captures {
+            let arrived = capture.finish()?;
+            ensure!(
+                arrived.is_empty(),
+                "{} denied packets have arrived: {:?}",
+                arrived.len(),
+                arrived.first()
+            );
+        }
+        Ok(())
+    }
+}
+
+in_both_families!(flush_lets_no_denied_packet_pass);
+fn flush_lets_no_denied_packet_pass(family: Family) {
+    family.run_in_lab(|lab| {
+        let shop = Shop::new(lab, family)?;
+        shop.ensure_healthy()?;
+        let denied = shop.send_denied(true)?;
+        let allowed = Flow::tcp(shop.app.ns(), shop.db.service(), INTERVAL)?;
+        let cached = || Ok(shop.a.status(&[])?["node"]["flow_cache"]["flows"].as_u64());
+        until("the flow cache has the allowed connection", cached, |flows| *flows > Some(0))?;
+        for _ in 0..3 {
+            shop.a.ns()?.nft("flush ruleset")?;
+            allowed.wait_echoes(200)?;
+        }
+        allowed.finish()?;
+
+        shop.flush_without_agent("")?;
+        shop.a.resume()?;
+        eventually("the allowed ways work again", || shop.ensure_healthy())?;
+        denied.ensure_none_arrived()?;
+
+        // The control: without the routing rules, the same packets arrive.
+        let denied = shop.send_denied(true)?;
+        shop.a.stop_agent()?;
+        shop.a.ns()?.ip_batch("rule flush protocol 87\n")?;
+        shop.a.ns()?.ip("-6 rule flush protocol 87")?;
+        shop.a.ns()?.nft("flush ruleset")?;
+        denied.captures[..3].iter().try_for_each(Capture::wait)
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn timed_flush_pauses_allowed_packets_for_less_than_a_second() {
+    run_in_lab(|lab| {
+        let shop = Shop::new(lab, Family::Ipv4)?;
+        // This flow is too slow for the flow cache, which would bridge a part of the pause.
+        let allowed = Flow::udp(shop.app.ns(), shop.db.service(), Duration::from_millis(50))?;
+        for _ in 0..3 {
+            shop.a.ns()?.nft("flush ruleset")?;
+            allowed.wait_echoes(10)?;
+        }
+        ensure_at_most(Duration::from_secs(1), "the longest pause", allowed.finish()?.longest_gap)
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test STAGE=long"]
+fn long_flood_finds_no_gap_while_the_tables_vanish() {
+    run_in_lab(|lab| {
+        let shop = Shop::new(lab, Family::Ipv4)?;
+        let capture = Capture::inbound(shop.db.ns(), INTERFACE, &format!("udp dst port {DENIED_PORT}"))?;
+        let socket = shop.other.ns().enter(|| UdpSocket::bind("0.0.0.0:0"))??;
+        let node = shop.a.ns()?;
+        std::thread::scope(|scope| {
+            let flushes = scope.spawn(|| {
+                (0..200).try_for_each(|_| {
+                    node.nft("flush ruleset")?;
+                    eventually("the policies are back", || node.run("nft list map inet weave_policy marks"))
+                        .map(drop)
+                })
+            });
+            while !flushes.is_finished() {
+                socket.send_to(b"denied", (shop.db.ip(), DENIED_PORT))?;
+            }
+            flushes.join().map_err(|_| anyhow!("the flushes have panicked"))?
+        })?;
+        Denied { flows: Vec::new(), captures: vec![capture] }.ensure_none_arrived()
+    });
+}
+
+in_both_families!(overwritten_marks_and_strict_reverse_path_cut_nothing_off);
+fn overwritten_marks_and_strict_reverse_path_cut_nothing_off(family: Family) {
+    family.run_in_lab(|lab| {
+        let shop = Shop::new(lab, family)?;
+        let node = shop.a.ns()?;
+        node.sysctl("net.ipv4.conf.all.rp_filter", "1")?;
+        until(
+            "the check is loose on the bridge",
+            || node.read_sysctl("net.ipv4.conf.weave.rp_filter"),
+            |it| it == "2",
+        )?;
+        shop.ensure_healthy()?;
+        for mark in ["0", "0xffffffff", "0x17"] {
+            node.nft(&format!(
+                "table inet other; delete table inet other\n{}",
+                OVERWRITES_MARKS.replace("0x17", mark)
+            ))?;
+            shop.ensure_healthy()?;
+        }
+
+        let denied = shop.send_denied(false)?;
+        shop.flush_without_agent(OVERWRITES_MARKS)?;
+        denied.ensure_none_arrived()
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn rule_without_a_mask_keeps_a_restricted_pod_in_its_vpn() {
+    run_in_lab(|lab| {
+        let shop = Shop::new(lab, Family::Ipv4)?;
+        let node = shop.a.ns()?;
+        shop.apply(&POLICY.replace("egress: [", "egress: [{to: [{ipBlock: {cidr: 192.168.7.0/24}}]}, "))?;
+        let vpn = Lan::behind(&shop.a)?;
+        // Only marked packets find the printer's network, also in the strict check of the replies' reverse path.
+        node.ip_batch(
+            "route del 192.168.7.0/24\nroute add 192.168.7.0/24 dev office table 100\nrule add fwmark 1 lookup 100\n",
+        )?;
+        node.sysctl("net.ipv4.conf.office.rp_filter", "1")?;
+        node.sysctl("net.ipv4.conf.office.src_valid_mark", "1")?;
+        node.ip(&format!(
+            "neigh add {} lladdr {} dev office",
+            PRINTER.ip(),
+            format_mac(vpn.printer.mac("eth0")?)
+        ))?;
+        vpn.printer.ip(&format!(
+            "neigh add {} lladdr {} dev eth0",
+            Lan::NODE,
+            format_mac(node.mac("office")?)
+        ))?;
+        node.nft(&format!(
+            "table ip vpn {{
+                chain marks {{ type filter hook prerouting priority mangle
+                    ip saddr {db} ct state new ct mark set 1; ct mark 1 meta mark set 1
+                }}
+                chain only_marked {{ type filter hook forward priority mangle
+                    ct mark 1 meta mark != 1 drop; ct mark 0 meta mark != 0 drop
+                }}
+            }}",
+            db = shop.db.ip()
+        ))?;
+        wait_source(shop.db.ns(), PRINTER, Lan::NODE)?;
+
+        eventually("the agent's rules precede the VPN's", || {
+            let listed = node.ip("rule")?;
+            let (_, later) = listed.split_once("lookup 100").unwrap_or_default();
+            ensure!(!later.is_empty() && !later.contains("proto 87"), "{listed}");
+            Ok(())
+        })?;
+        ensure_source(shop.db.ns(), PRINTER, Lan::NODE)?;
+        shop.ensure_healthy()?;
+        let denied = shop.send_denied(true)?;
+        shop.flush_without_agent("")?;
+        denied.ensure_none_arrived()
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn deleted_rules_and_a_saved_ruleset_cut_nothing_off() {
+    run_in_lab(|lab| {
+        let shop = Shop::new(lab, Family::Ipv4)?;
+        let (node, rules) = (shop.a.ns()?, shop.rules()?);
+        let saved = node.run("nft list ruleset")?;
+        // systemd-networkd deletes the rules and routes that it does not know.
+        node.ip_batch("rule flush protocol 87\nroute flush table 8830\n")?;
+        shop.ensure_healthy()?;
+        until("the rules are back", || shop.rules(), |found| *found == rules)?;
+
+        let denied = shop.send_denied(true)?;
+        shop.flush_without_agent("")?;
+        node.nft(&format!("flush ruleset\n{saved}"))?;
+        probe::reach(shop.app.ns(), shop.db.service(), "db")?;
+        denied.ensure_none_arrived()?;
+
+        shop.a.power_off()?;
+        shop.a.power_on()?;
+        shop.a.ns()?.nft(&saved)?;
+        shop.a.resume()?;
+        let (db, app) = (shop.a.pod_in("db")?, shop.a.pod_in("app")?);
+        let _server = db.serve()?;
+        probe::reach(app.ns(), db.service(), "db").map(drop)
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn removed_policy_and_reset_leave_no_rule() {
+    run_in_lab(|lab| {
+        let shop = Shop::new(lab, Family::Ipv4)?;
+        let allowed = Flow::udp(shop.app.ns(), shop.db.service(), Duration::from_micros(200))?;
+        shop.apply(&POLICY.replace("namespace: db", "namespace: gone"))?;
+        until("only the closed node has rules", || shop.rules(), |rules| rules.len() == 3)?;
+        allowed.finish_without_loss(100)?;
+
+        shop.a.stop_agent()?;
+        shop.a.reset()?;
+        let routes = shop.a.ns()?.ip("route show table all proto 87")?;
+        ensure!(shop.rules()?.is_empty() && routes.is_empty(), "{:?}\n{routes}", shop.rules()?);
+        Ok(())
+    });
+}
+
+in_both_families!(
+    last_release_removes_the_rules_after_a_rollback,
+    ignore = "needs the last release: make test-system"
+);
+fn last_release_removes_the_rules_after_a_rollback(family: Family) {
+    family.run_in_lab(|lab| {
+        let shop = Shop::new(lab, family)?;
+        let node = shop.a.ns()?;
+        // Next to a VPN, the last release needs a rule for the pod CIDR, and must not take one of ours for it.
+        node.ip_batch("route add blackhole default table 100\nrule add pref 100 to 10.0.0.0/8 lookup 100\n")?;
+        until(
+            "the rules have moved",
+            || shop.rules(),
+            |rules| rules.iter().any(|rule| rule.starts_with("97:")),
+        )?;
+
+        shop.a.kill_agent()?;
+        shop.a.install(Version::Released, Version::Released)?;
+        shop.a.resume()?;
+        until("the rules are gone", || shop.rules(), Vec::is_empty)?;
+        eventually("the allowed ways work", || shop.ensure_healthy())?;
+        let routes = node.ip("route show table all proto 87")?;
+        ensure!(!routes.contains("table 88"), "{routes}");
+        Ok(())
+    });
+}
