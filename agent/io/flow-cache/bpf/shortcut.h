@@ -187,7 +187,7 @@ INLINE void witness_sent(struct __sk_buff *skb, struct scratch *scratch) {
     struct sending *flow = &peer->sending[sending_index(hash)];
     advance_version(&flow->version);
     flow->hash = hash;
-    // A device that an older agent has created chooses among all ephemeral ports. Its leases hold only for one inner flow.
+    // If the port does not follow from the hash, as in a device with another range, the lease holds only for one inner flow.
     flow->is_shared = offset == offset_without_last(hash) || offset == offset_with_last(hash);
     flow->max_segment = packet->segment;
     flow->inner_priority = scratch->leaving_priority;

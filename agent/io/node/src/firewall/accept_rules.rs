@@ -28,7 +28,7 @@ use super::programs::{DOCKER_JUMPS, DOCKER_USER};
 pub(crate) enum Need {
     /// All, because a probe was dropped.
     Proven,
-    /// Only those that have some of them. These can be in the wrong place, or fewer if an older agent added them.
+    /// Only those that have some of them. These can be in the wrong place, or fewer if another program has deleted some.
     IfPresent,
 }
 
