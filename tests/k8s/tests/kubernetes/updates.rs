@@ -1,4 +1,4 @@
-//! Good and bad updates of an encrypted cluster of kubeadm, with traffic between two workers, a route, and a real Prometheus.
+//! Good and bad updates of an encrypted cluster of kubeadm, with traffic between two workers, a route, a policy, and a real Prometheus.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -22,6 +22,10 @@ use weave_netns::{Host, Lab, run_in_lab};
 const VALUES: &str = "encryption.enabled=true,image.pullPolicy=Never,env.WEAVE_METRICS_ADDR=:6782";
 /// Makes node2 the exit node for the server outside the cluster.
 const ROUTE: &str = "routes[0].to=203.0.113.0/24,routes[0].via[0]=node2";
+/// Selects both pods, so that today's agents protect them with routing rules, which the release must remove.
+const POLICY: &str =
+    "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: all, namespace: default},
+    spec: {podSelector: {}, ingress: [{from: [{podSelector: {}}]}]}}";
 const PING_INTERVAL: Duration = Duration::from_millis(10);
 /// The longest pause of packets while one agent hands over to the next.
 const MAX_HANDOVER_GAP: Duration = Duration::from_millis(500);
@@ -137,6 +141,7 @@ fn run_steps(lab: &Lab, cluster: &mut KubeadmCluster) -> Result<()> {
     let chart = cluster.release_chart.display().to_string();
     helm(cluster, &["install", "weave-net", &chart, "--set", VALUES, "--set", ROUTE])?;
     wait_for_rollout(cluster)?;
+    cluster.kubectl.apply(POLICY)?;
     let (client, _) = create_pod(cluster, 1)?;
     let (server_namespace, server) = create_pod(cluster, 2)?;
     let _server = Server::start(&server_namespace, "server", probe::PORT)?;
@@ -157,6 +162,7 @@ fn run_steps(lab: &Lab, cluster: &mut KubeadmCluster) -> Result<()> {
         })?;
     }
     wait_source(&observer.client, PARTNER, exit)?;
+    ensure!(has_rules_for_policies(cluster)?, "the update has added no routing rules for the policy");
     run_bad_updates(cluster, &observer)?;
     observer.step("a scale-down", Expected::Nothing, || {
         kubectl(cluster, "drain node3 --ignore-daemonsets")?;
@@ -174,6 +180,7 @@ fn run_steps(lab: &Lab, cluster: &mut KubeadmCluster) -> Result<()> {
         wait_for_rollout(cluster)
     })?;
     wait_source(&observer.client, PARTNER, exit)?;
+    ensure!(!has_rules_for_policies(cluster)?, "the rollback has left routing rules for the policy");
     for flow in [stream, routed] {
         flow.wait_echoes(10)?;
         flow.finish()?;
@@ -181,6 +188,10 @@ fn run_steps(lab: &Lab, cluster: &mut KubeadmCluster) -> Result<()> {
     let faults = observer.faults.take();
     ensure!(faults.is_empty(), "{faults:#?}");
     Ok(())
+}
+
+fn has_rules_for_policies(cluster: &KubeadmCluster) -> Result<bool> {
+    Ok(cluster.machines[1].host.ns()?.ip("rule")?.contains("0x80000000"))
 }
 
 fn run_bad_updates(cluster: &KubeadmCluster, observer: &Observer<'_>) -> Result<()> {

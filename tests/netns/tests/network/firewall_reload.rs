@@ -14,7 +14,7 @@ use weave_netns::ns::format_mac;
 use weave_netns::probe::{self, Flow, PORT, Probe, Server};
 use weave_netns::program::Version;
 use weave_netns::wait::{ensure_at_most, until};
-use weave_netns::{Family, Host, Lab, Pod, eventually, in_both_families, run_in_lab};
+use weave_netns::{AgentOptions, Family, Host, Lab, Pod, eventually, in_both_families, run_in_lab};
 
 use crate::gateway::{lan_address, publish};
 
@@ -357,24 +357,29 @@ fn removed_policy_and_reset_leave_no_rule() {
 }
 
 in_both_families!(
-    last_release_removes_the_rules_after_a_rollback,
+    last_release_removes_the_rules_of_a_crashed_successor,
     ignore = "needs the last release: make test-system"
 );
-fn last_release_removes_the_rules_after_a_rollback(family: Family) {
+fn last_release_removes_the_rules_of_a_crashed_successor(family: Family) {
     family.run_in_lab(|lab| {
         let shop = Shop::new(lab, family)?;
         let node = shop.a.ns()?;
         // Next to a VPN, the last release needs a rule for the pod CIDR, and must not take one of ours for it.
         node.ip_batch("route add blackhole default table 100\nrule add pref 100 to 10.0.0.0/8 lookup 100\n")?;
-        until(
-            "the rules have moved",
-            || shop.rules(),
-            |rules| rules.iter().any(|rule| rule.starts_with("97:")),
-        )?;
+        shop.a.stop_agent()?;
+        shop.a.install(Version::Released, Version::Released)?;
+        shop.a.launch(&AgentOptions::secured().flag("--handover"))?;
+        until("the last release has no such rules", || shop.rules(), Vec::is_empty)?;
+        shop.a.wait_ready()?;
+
+        shop.a.install(Version::Today, Version::Today)?;
+        let _standby = shop.a.launch_successor(&[])?;
+        eventually("the successor serves the node", || shop.a.probe_startup())?;
+        let precede_vpn = |rules: &Vec<String>| rules.iter().any(|rule| rule.starts_with("97:"));
+        until("the successor has added its rules", || shop.rules(), precede_vpn)?;
+        eventually("the allowed ways work after the upgrade", || shop.ensure_healthy())?;
 
         shop.a.kill_agent()?;
-        shop.a.install(Version::Released, Version::Released)?;
-        shop.a.resume()?;
         until("the rules are gone", || shop.rules(), Vec::is_empty)?;
         eventually("the allowed ways work", || shop.ensure_healthy())?;
         let routes = node.ip("route show table all proto 87")?;
