@@ -42,7 +42,7 @@ fn carries_both_families(lab: &Lab, flags: &[&str]) -> Result<()> {
     let (old, other) = (a.pod_in("billing")?, a.pod_in("shop")?);
     let before = kernel_objects(a)?;
     ensure!(
-        !before.contains("weave_routes") && !before.contains("fwmark") && !before.contains("ct mark"),
+        !before.contains("weave_routes") && !before.contains("/0x7f000000") && !before.contains("ct mark"),
         "{before}"
     );
     let unaffected = Flow::tcp(other.ns(), PARTNER, INTERVAL)?;

@@ -16,9 +16,20 @@ use weave_policy::{ClusterState, Compiler, Labels, NamedPort, ObjectName, Policy
 const GOLDEN_FIREWALL: &str = include_str!("../../../../agent/io/node/src/firewall/render/golden.nft");
 /// The address of the node in [`GOLDEN_FIREWALL`].
 const GOLDEN_ADDRESS: &str = "10.33.0.1";
+const POD_CIDR: &str = "10.32.0.0/12";
 const GOLDEN_POLICIES: &str = include_str!("../../../../agent/io/node/src/policy/table/golden.nft");
 /// The chains of [`GOLDEN_POLICIES`] that do not depend on the policies.
-const FIXED_CHAINS: [&str; 5] = ["forward", "input", "deny_egress", "deny_ingress", "reserve_labels"];
+const FIXED_CHAINS: [&str; 9] = [
+    "prerouting",
+    "judge_and_mark",
+    "apply_policies",
+    "mark_allowed",
+    "forward",
+    "input",
+    "deny_egress",
+    "deny_ingress",
+    "reserve_labels",
+];
 /// The namespace that the lab names in CNI_ARGS.
 const NAMESPACE: &str = "lab";
 const SUPPRESSIONS: &str = concat!("--suppressions=", env!("CARGO_MANIFEST_DIR"), "/valgrind.supp");
@@ -144,6 +155,8 @@ fn rules_in_the_kernel_are_those_of_the_golden_files() {
         }
 
         let listed = node.run("nft list table inet weave_policy")?;
+        // The golden policies have no pod CIDR. The next comparison covers the rules that name it.
+        let listed: String = listed.split_inclusive('\n').filter(|line| !line.contains(POD_CIDR)).collect();
         let (written, golden) = (objects(&listed), objects(GOLDEN_POLICIES));
         for chain in FIXED_CHAINS.map(|name| format!("chain {name}")) {
             let golden = golden.get(chain.as_str()).with_context(|| format!("no golden {chain}"))?;
@@ -152,6 +165,7 @@ fn rules_in_the_kernel_are_those_of_the_golden_files() {
         // This test's own copy of the policy compiler is not optimised.
         let mut compiler = Compiler::new(cluster.clone());
         compiler.set_attached([(server.address(), ObjectName::new(NAMESPACE, server.name()))].into());
+        compiler.set_pod_cidr(POD_CIDR.parse()?);
         let messages = nftables::replacement(compiler.compile());
         reference.enter(|| netfilter::send(&netfilter::open()?, &messages))??;
         ensure_equal(&node, &reference, "inet weave_policy", "")
