@@ -21,6 +21,7 @@
 mod authority;
 mod error;
 mod fixed_name;
+mod key_exchange;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,7 +30,7 @@ use quinn::crypto::rustls::{QuicClientConfig, QuicServerConfig};
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::crypto::CryptoProvider;
-use rustls::crypto::aws_lc_rs::{default_provider, kx_group};
+use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::{CipherSuite, RootCertStore};
@@ -198,7 +199,7 @@ impl Credentials<'_> {
 ///
 /// Its only key exchange is X25519MLKEM768, so that a quantum computer cannot decrypt recorded traffic later.
 fn provider() -> CryptoProvider {
-    CryptoProvider { kx_groups: vec![kx_group::X25519MLKEM768], ..default_provider() }
+    CryptoProvider { kx_groups: vec![&key_exchange::ReseededKeyExchange], ..default_provider() }
 }
 
 /// Returns a crypto provider that prefers AES-128, which costs a tenth less than AES-256. The data plane has

@@ -18,7 +18,7 @@ use weave_netns::host::UPLINK;
 use weave_netns::pair::{BLOCK_TUNNEL_PORTS, PASSWORD, PathKind};
 use weave_netns::probe::{self, Flow};
 use weave_netns::wait::{pause, until};
-use weave_netns::{Pair, eventually, run_in_lab};
+use weave_netns::{AgentOptions, Pair, eventually, run_in_lab};
 use weave_sleeve::keys::{ChainKey, Role, Suite};
 
 const EPOCH: Duration = Duration::from_secs(120);
@@ -246,6 +246,34 @@ fn pass_messages(from: &mut Connection, to: &mut Connection) -> Result<()> {
         to.process_new_packets()?;
     }
     Ok(())
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn each_handshake_takes_new_randomness_from_the_kernel() {
+    run_in_lab(|lab| {
+        const RESTARTS: usize = 3;
+        let (a, b) = (lab.host("a")?, lab.host("b")?);
+        let calls = a.folder().join("getrandom.txt");
+        let mut traced = AgentOptions::founder(2, &[]).flag(PASSWORD);
+        let strace = format!("strace -D -f -qq --seccomp-bpf -e trace=getrandom -o {}", calls.display());
+        traced.wrapper = strace.split(' ').map(Into::into).collect();
+        a.launch(&traced)?;
+        b.launch(&AgentOptions::founder(2, &[&a]).flag(PASSWORD))?;
+        b.wait_path_alive(&a, "sleeve")?;
+
+        let seeds = || {
+            anyhow::Ok(std::fs::read_to_string(&calls)?.lines().filter(|call| call.ends_with("= 32")).count())
+        };
+        let before = seeds()?;
+        for _ in 0..RESTARTS {
+            b.stop_agent()?;
+            b.relaunch()?;
+            b.wait_path_alive(&a, "sleeve")?;
+        }
+        // Each restart takes one handshake for the control connection, and one for the tunnel.
+        until("each handshake has drawn a seed", seeds, |count| count - before >= 2 * RESTARTS).map(drop)
+    });
 }
 
 #[test]

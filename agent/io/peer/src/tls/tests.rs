@@ -2,6 +2,7 @@ use std::time::Duration;
 
 use rustls::NamedGroup;
 use rustls::crypto::SupportedKxGroup;
+use rustls::crypto::aws_lc_rs::kx_group;
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use weave_proto::PeerUid;
 
