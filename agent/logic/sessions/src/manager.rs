@@ -240,6 +240,12 @@ impl<T: Tls> SessionManager<T> {
         self.send_due_messages(env, now);
     }
 
+    /// Notes that the machine was suspended for a time that `now` does not include. The next tick renews the keys that
+    /// have become too old.
+    pub fn handle_suspension(&mut self, duration: Duration) {
+        self.sessions.add_suspension(duration);
+    }
+
     /// Returns when the next handshake is due.
     pub fn next_handshake(&self) -> Option<Instant> {
         self.handshakes.next_due()

@@ -39,7 +39,7 @@ mod key_age;
 mod session;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
 use weave_sleeve::session::SessionConfig;
@@ -175,6 +175,13 @@ impl Sessions {
     pub fn note_record(&mut self, index: u32, now: Instant) {
         if let Some(session) = self.all.get_mut(&index) {
             session.on_record(now);
+        }
+    }
+
+    /// Makes all keys older by a time in which the machine was suspended.
+    pub fn add_suspension(&mut self, duration: Duration) {
+        for session in self.all.values_mut() {
+            session.add_suspension(duration);
         }
     }
 

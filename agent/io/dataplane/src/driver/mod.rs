@@ -29,6 +29,7 @@ mod quic;
 mod received_probes;
 mod sessions;
 mod stats;
+mod suspensions;
 mod traffic;
 mod transport_state;
 mod tunnel;
@@ -69,6 +70,7 @@ use self::quic::TunnelConnection;
 use self::sessions::Handshake;
 use self::stats::StatsReporter;
 pub use self::stats::tunnel_status;
+use self::suspensions::Suspensions;
 use self::traffic::Traffic;
 pub use self::tunnel::{Tunnel, TunnelError};
 pub use self::underlay_mtu::SLEEVE_EXTRA_OVERHEAD;
@@ -140,6 +142,7 @@ pub struct Driver {
     underlay: UnderlayMtu,
     underlay_checked: Instant,
     last_tick: Instant,
+    suspensions: Suspensions,
     traffic: Traffic,
     vxlan_traffic: VxlanTraffic,
     stats_reporter: StatsReporter,
@@ -200,6 +203,7 @@ impl Driver {
             is_dirty: false,
             underlay_checked: Instant::now(),
             last_tick: Instant::now(),
+            suspensions: Suspensions::new(),
             traffic: Traffic::default(),
             vxlan_traffic: VxlanTraffic::default(),
             stats_reporter: StatsReporter::default(),
@@ -361,6 +365,9 @@ impl Driver {
     fn on_tick(&mut self) {
         let now = Instant::now();
         self.last_tick = now;
+        if let Some(duration) = self.suspensions.take() {
+            self.sessions.handle_suspension(duration);
+        }
         self.sample_traffic(now);
         self.report_stats(now);
         if let Ok(Tunnel { engine, .. }) = &self.tunnel {

@@ -119,6 +119,20 @@ fn silent_pair_erases_its_last_packets_by_one_handshake() {
 }
 
 #[test]
+fn keys_age_while_the_machine_is_suspended() {
+    for at in [0, 1] {
+        let mut world = World::connected(5, Control::Link);
+        world.conditions = BUSY;
+        world.run(MINUTE);
+        world.input(at, |manager, _, _| manager.handle_suspension(120 * MINUTE));
+        assert_eq!(world.overdue(at).map(|overdue| overdue.age.as_secs() / 60), Some(121));
+
+        world.run(MINUTE);
+        assert_eq!((world.overdue(at), world.opened()), (None, [2, 2]));
+    }
+}
+
+#[test]
 fn packets_pass_while_keys_are_overdue_and_the_status_says_why() {
     for is_noticed in [false, true] {
         let mut world = World::connected(5, Control::Link);

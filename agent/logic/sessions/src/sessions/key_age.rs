@@ -52,6 +52,9 @@ pub struct SessionCounts {
 /// The age of one session, and of the packets that its keys can still decrypt.
 #[derive(Debug, Clone)]
 pub(super) struct KeyAge {
+    /// How long the machine has been suspended since the session was opened. The clock stands still in that time, so
+    /// this is added to each of its readings.
+    suspended: Duration,
     opened: Instant,
     renew_at: Instant,
     sealed_records: u64,
@@ -66,23 +69,35 @@ impl KeyAge {
             Role::Initiator => RENEW_AFTER + Duration::from_secs((index % RENEWAL_SPREAD_SECS).into()),
             Role::Responder => REQUEST_AFTER,
         };
-        Self { opened: now, renew_at: now + lifetime, sealed_records: 0, first_packets: BTreeMap::new() }
+        Self {
+            suspended: Duration::ZERO,
+            opened: now,
+            renew_at: now + lifetime,
+            sealed_records: 0,
+            first_packets: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn add_suspension(&mut self, duration: Duration) {
+        self.suspended += duration;
     }
 
     pub(super) fn update(&mut self, counts: &SessionCounts, now: Instant) {
         if counts.sealed_records != self.sealed_records {
             self.sealed_records = counts.sealed_records;
-            self.first_packets.entry(counts.sending_epoch).or_insert(now);
+            self.first_packets.entry(counts.sending_epoch).or_insert(now + self.suspended);
         }
         self.first_packets.retain(|&epoch, _| epoch >= counts.confirmed_epoch);
     }
 
     pub(super) fn needs_renewal(&self, now: Instant) -> bool {
+        let now = now + self.suspended;
         now >= self.renew_at || self.oldest_packet_age(now) >= ERASE_AFTER
     }
 
     /// Returns the age of the keys if they are overdue. Keys that have never encrypted a packet are not.
     pub(super) fn overdue(&self, now: Instant) -> Option<Duration> {
+        let now = now + self.suspended;
         let session_age = now.saturating_duration_since(self.opened);
         if self.sealed_records > 0 && session_age > MAX_SESSION_AGE {
             return Some(session_age);

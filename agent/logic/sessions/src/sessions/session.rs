@@ -200,6 +200,10 @@ impl Session {
         self.key_age.update(counts, now);
     }
 
+    pub(super) fn add_suspension(&mut self, duration: Duration) {
+        self.key_age.add_suspension(duration);
+    }
+
     pub(crate) fn needs_renewal(&self, now: Instant) -> bool {
         self.key_age.needs_renewal(now)
     }
