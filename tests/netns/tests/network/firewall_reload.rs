@@ -312,6 +312,33 @@ fn rule_without_a_mask_keeps_a_restricted_pod_in_its_vpn() {
 
 #[test]
 #[ignore = "needs root: make test"]
+fn rule_with_priority_one_does_not_lift_the_protection() {
+    run_in_lab(|lab| {
+        let shop = Shop::new(lab, Family::Ipv4)?;
+        let node = shop.a.ns()?;
+        // The closed node's rules take the only free priority before there is a policy.
+        shop.apply(&POLICY.replace("namespace: db", "namespace: gone"))?;
+        node.ip("rule add pref 1 lookup main")?;
+        let are_first = |count| {
+            move |rules: &Vec<String>| rules.len() == count && rules.iter().all(|rule| rule.starts_with("0:"))
+        };
+        until("the closed node's rules have moved", || shop.rules(), are_first(3))?;
+        shop.apply(POLICY)?;
+        until(
+            "the policy's rules precede them",
+            || shop.rules(),
+            |rules| are_first(6)(rules) && rules[1].contains("lookup 8830"),
+        )?;
+        shop.ensure_healthy()?;
+
+        let denied = shop.send_denied(true)?;
+        shop.flush_without_agent("")?;
+        denied.ensure_none_arrived()
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
 fn deleted_rules_and_a_saved_ruleset_cut_nothing_off() {
     run_in_lab(|lab| {
         let shop = Shop::new(lab, Family::Ipv4)?;

@@ -132,7 +132,9 @@ impl PolicyRouting {
         let priority = found.priority_for(self.group);
         let wanted = self.rules.get(&family).map(Vec::as_slice).unwrap_or_default();
         let old: Vec<_> = found.of_group(self.group).collect();
-        if old.iter().copied().eq(wanted.iter().map(|rule| (priority, rule))) {
+        if old.iter().copied().eq(wanted.iter().map(|rule| (priority, rule)))
+            && !found.is_too_early(self.group)
+        {
             return Ok(Vec::new());
         }
         if !found.are_supported() {

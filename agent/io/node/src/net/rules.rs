@@ -19,7 +19,7 @@ use rustix::io::Errno;
 use weave_kernel::names::ROUTE_PROTOCOL;
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::IpFamily;
-use weave_nftables::packet_path::{POD_CIDR_RULE_LEAD, RuleGroup};
+use weave_nftables::packet_path::{POD_CIDR_RULE_LEAD, RULE_GROUPS, RuleGroup};
 use weave_proto::Cidr;
 
 use super::listings::{LOCAL_TABLE, address_family};
@@ -100,10 +100,21 @@ impl RoutingRules {
 
     /// Returns the priority that the rules of a group must have.
     pub(super) fn priority_for(&self, group: &RuleGroup) -> u32 {
+        let local = self.local.unwrap_or(0);
+        let foreign = self.foreign.iter().copied().filter(|&other| other > local);
         // The rule for the pod CIDR keeps its priority when another program's rule is gone, and no group may follow it.
-        let ends = self.own.iter().map(|rule| rule.priority + POD_CIDR_RULE_LEAD);
-        let end = ends.fold(self.priorities().end, u32::min);
-        end.saturating_sub(group.lead).max(self.local.unwrap_or(0))
+        let own = self.own.iter().map(|rule| rule.priority + POD_CIDR_RULE_LEAD);
+        foreign.chain(own).fold(MAIN_PRIORITY, u32::min).saturating_sub(group.lead).max(local)
+    }
+
+    /// Returns whether a rule of a group precedes one that must come earlier. Several groups have the same priority if
+    /// another program leaves them no room.
+    pub(super) fn is_too_early(&self, group: &RuleGroup) -> bool {
+        let is_of = |group: &RuleGroup, rule: &MarkRule| rule.mask & group.mark.mask != 0;
+        let priority = self.priority_for(group);
+        let tied = self.marked.iter().filter(|(other, _)| *other == priority).map(|(_, rule)| rule);
+        let earlier = || RULE_GROUPS.iter().filter(|other| other.lead > group.lead);
+        tied.skip_while(|rule| !is_of(group, rule)).any(|rule| earlier().any(|other| is_of(other, rule)))
     }
 
     /// Returns whether the kernel has policy routing. It then has rules of its own.
