@@ -11,6 +11,7 @@ use clap::builder::{PathBufValueParser, TypedValueParser};
 use clap::parser::ValueSource;
 use clap::{Arg, ArgMatches, Command};
 use weave_os::text::trim;
+use weave_settings::Encrypt;
 use weave_settings::values::{parse_switch, trim_path};
 
 use crate::error::{CommandError, CommandResult};
@@ -59,7 +60,7 @@ pub(super) fn has_type<T: 'static>(arg: &Arg) -> bool {
 
 /// Returns a warning for each switch of the command that an unknown word has turned on.
 pub(super) fn unclear_switches(command: &Command, matches: &ArgMatches) -> Vec<String> {
-    let switches = command.get_arguments().filter(|arg| has_type::<bool>(arg));
+    let switches = command.get_arguments().filter(|arg| has_type::<bool>(arg) || has_type::<Encrypt>(arg));
     switches.filter_map(|switch| unclear_switch(switch, matches)).collect()
 }
 
@@ -67,7 +68,8 @@ fn unclear_switch(switch: &Arg, matches: &ArgMatches) -> Option<String> {
     let value = matches.get_raw(switch.get_id().as_str())?.next()?.to_str()?;
     let flag = switch.get_long()?;
     let variable = switch.get_env()?.to_str()?;
-    if value.is_empty() || parse_switch(value).is_ok() {
+    let is_auto = has_type::<Encrypt>(switch) && trim(value).eq_ignore_ascii_case(Encrypt::AUTO);
+    if value.is_empty() || is_auto || parse_switch(value).is_ok() {
         return None;
     }
     Some(format!("{variable} (or --{flag}) is {value:?}, which counts as true: write true or false"))

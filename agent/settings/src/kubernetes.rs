@@ -1,5 +1,6 @@
 //! Settings for Kubernetes.
 
+use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
 use std::path::PathBuf;
@@ -11,7 +12,8 @@ use weave_peer::ProxySettings;
 use weave_topology::Target;
 
 use super::values::{
-    ValueError, list_items, parse_host_name, parse_lenient_switch, parse_peer, parse_seconds, parse_trimmed,
+    List, Networks, ValueError, list_items, parse_host_name, parse_lenient_switch, parse_peer, parse_seconds,
+    parse_trimmed,
 };
 
 /// The directory of a pod's service account.
@@ -73,6 +75,16 @@ pub struct KubernetesSettings {
           value_parser = |text: &str| parse_seconds(text).map(Duration::from_secs))]
     pub reclaim_after: Duration,
 
+    /// The Nodes through which all hosts in their network may route packets to pods: NAME,…
+    #[arg(long, value_name = "NAMES", env = "WEAVE_GATEWAY_NODES", value_parser = parse_node_names)]
+    pub(crate) gateway_nodes: Option<List<String>>,
+
+    /// The networks that may route packets to pods through any Node: CIDR,…
+    ///
+    /// A control plane that is not a Node needs this to call webhooks. At most 64 networks.
+    #[arg(long, value_name = "CIDRS", env = "WEAVE_GATEWAY_CLIENTS")]
+    pub(crate) gateway_clients: Option<Networks>,
+
     /// Enforce network policies
     ///
     /// Switch it off if another policy engine enforces them.
@@ -94,6 +106,10 @@ pub struct KubernetesSettings {
     /// `--https-proxy`.
     #[arg(skip)]
     pub proxy: ProxySettings,
+}
+
+fn parse_node_names(text: &str) -> Result<List<String>, Infallible> {
+    list_items(text).map(parse_host_name).collect()
 }
 
 /// A list of peers in one text.

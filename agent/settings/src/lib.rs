@@ -19,6 +19,7 @@ pub mod access_key;
 pub mod advice;
 mod conflict;
 mod domains;
+mod gateway;
 mod http;
 mod identity;
 mod ipalloc_init;
@@ -71,7 +72,7 @@ pub use services::DnsSettings;
 pub(crate) use services::{MulticastSettings, PolicySettings};
 pub use table::NetworkSettings;
 pub(crate) use tcp::TcpSettings;
-pub use tunnels::TunnelSettings;
+pub use tunnels::{Encrypt, TunnelSettings};
 pub use values::{Mtu, Networks};
 pub use weave_topology::Target;
 

@@ -20,6 +20,10 @@ impl OptionSpec {
     pub const HTTP_ADDR: Self =
         Self { name: "http-addr", variable: Some("WEAVE_HTTP_ADDR"), default: DEFAULT_HTTP_ADDR };
 
+    /// Lists the networks that may enter a cluster through any Node.
+    pub(crate) const GATEWAY_CLIENTS: Self =
+        Self { name: "gateway-clients", variable: Some("WEAVE_GATEWAY_CLIENTS"), default: "" };
+
     /// Gives `--policy-dir` its default explicitly.
     pub(crate) const NO_POLICIES: Self =
         Self { name: "no-policies", variable: Some("WEAVE_NO_POLICIES"), default: SWITCH_OFF };

@@ -77,7 +77,7 @@ impl Settings {
             return Err(Conflict::VxlanPort(self.mesh.port));
         }
         self.migration.check(self)?;
-        if self.network.encrypt && self.identity.open_to_anyone {
+        if self.network.encrypt.is_always() && self.identity.open_to_anyone {
             return Err(Conflict::EncryptionWithoutSecret);
         }
         self.check_transports()
@@ -89,7 +89,7 @@ impl Settings {
         if self.tunnels.allows_user_space() {
             return Ok(());
         }
-        if self.network.encrypt || self.tunnels.password().is_some() {
+        if self.network.encrypt.is_always() || self.tunnels.password().is_some() {
             return Err(Conflict::NoEncryptedTransport);
         }
         if !self.tunnels.allows(Method::FastDp) {

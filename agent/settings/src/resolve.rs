@@ -10,7 +10,7 @@ use weave_paths::Method;
 
 use crate::conflict::Conflict;
 use crate::sources::{Decision, MeshValues, Source, SourcedValue, Sources};
-use crate::table::{ENCRYPT, OUTSIDE_CLUSTER, POLICY_DIR, Setting, Sharing, Values};
+use crate::table::{ENCRYPT, NO_GATEWAY, OUTSIDE_CLUSTER, POLICY_DIR, Setting, Sharing, Values};
 use crate::values::{SWITCH_OFF, SWITCH_ON, ValueError};
 use crate::{OptionSpec, Settings, token_options};
 
@@ -68,6 +68,9 @@ pub fn resolve(sources: &Sources) -> Result<Resolved, ResolveError> {
     if own.policies.no_policies && own.network.policy_dir.is_none() {
         let source = resolved.decision_entry(OptionSpec::NO_POLICIES).chosen.source;
         resolved.decision_entry(POLICY_DIR.spec()).add(POLICY_DIR.default, source);
+    }
+    if own.is_named_as_gateway() {
+        resolved.offer(&NO_GATEWAY, SWITCH_OFF, Source::Option)?;
     }
 
     resolved.add_token(&sources.token)?;
@@ -163,7 +166,7 @@ impl Resolved {
     /// Adds the transports that can encrypt, if the node must encrypt and has none. Otherwise
     /// `--methods=fastdp` would switch the mesh's encryption off.
     fn allow_encrypting_methods(&mut self) {
-        if !self.settings.network.encrypt || self.settings.tunnels.allows_user_space() {
+        if !self.settings.network.encrypt.is_always() || self.settings.tunnels.allows_user_space() {
             return;
         }
         self.settings.tunnels.methods.push(vec![Method::Sleeve, Method::Quic]);

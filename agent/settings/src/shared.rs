@@ -14,7 +14,7 @@ use crate::table::{
     ENCRYPT, GATEWAYS, IPV6_PREFIX, MTU, NO_GATEWAY, Setting, Sharing, TEMPORARY, TRUSTED_SUBNETS, Values,
 };
 use crate::values::{SettingValue, ValueError};
-use crate::{Mtu, Networks};
+use crate::{Encrypt, Mtu, Networks};
 
 /// Why a mesh must not have these settings.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -32,7 +32,9 @@ pub enum SharedSettingsError {
          `gateways=` to have none"
     )]
     GatewaysInOpenMesh,
-    #[error("encrypt= would end encryption on some nodes: if you want that, set encrypt=false first")]
+    #[error(
+        "encrypt= would end encryption on some nodes: if you want that, set encrypt=auto or encrypt=false first"
+    )]
     EncryptionUnset,
     #[error("change routes with `weave route add` and `weave route remove`")]
     Routes,
@@ -43,7 +45,7 @@ pub enum SharedSettingsError {
 /// A field is `None` if each node has its own value, or if this version cannot parse the mesh's value.
 #[derive(Debug, Clone)]
 pub struct SharedSettings {
-    encrypt: Option<bool>,
+    encrypt: Option<Encrypt>,
     no_gateway: Option<bool>,
     mtu: Option<Mtu>,
     has_ipv6: Option<bool>,
@@ -68,7 +70,7 @@ impl SharedSettings {
 
     /// Returns whether the mesh makes all nodes encrypt.
     pub fn encrypts(&self) -> bool {
-        self.encrypt == Some(true)
+        self.encrypt == Some(Encrypt::Always)
     }
 
     fn check_mtu(&self, node_has_ipv6: bool) -> Result<(), SharedSettingsError> {
@@ -169,7 +171,7 @@ pub fn check_combination(
     if let Some(Err(error)) = after.trusted_subnets {
         return Err(SharedSettingsError::TrustedSubnets(error));
     }
-    if after.has_gateways && after.no_gateway != Some(true) {
+    if after.has_gateways && after.no_gateway == Some(false) {
         return Err(SharedSettingsError::GatewaysInOpenMesh);
     }
     // `encrypt=$UNSET` in a script must not switch encryption off.
@@ -210,7 +212,10 @@ mod tests {
 
     #[test]
     fn invalid_new_value_is_refused() {
-        assert_eq!(check("", "encrypt=maybe").unwrap_err().to_string(), "encrypt=maybe: write true or false");
+        assert_eq!(
+            check("", "encrypt=maybe").unwrap_err().to_string(),
+            "encrypt=maybe: write true, false or auto"
+        );
     }
 
     #[test]
@@ -248,9 +253,9 @@ mod tests {
         assert_eq!(check_changes(&values(""), &values("mtu=1200"), true), small);
         assert_eq!(check_changes(&values("ipv6-prefix=off"), &values("mtu=1200"), true), Ok(()));
         assert!(matches!(check("", "mtu=9000"), Err(SharedSettingsError::MtuTooLarge(_))));
-        assert_eq!(check("no-gateway=true", "gateways=7a:00:00:00:00:01"), Ok(()));
+        assert_eq!(check("", "gateways=7a:00:00:00:00:01"), Ok(()));
         assert_eq!(
-            check("no-gateway=true gateways=node", "no-gateway="),
+            check("no-gateway=true gateways=node", "no-gateway=false"),
             Err(SharedSettingsError::GatewaysInOpenMesh)
         );
     }

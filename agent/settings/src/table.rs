@@ -21,7 +21,7 @@ use self::setting::NodeOption;
 use crate::values::{
     List, OFF, OptionForm, OrOff, SWITCH_OFF, SWITCH_ON, SettingValue, parse_lenient_switch,
 };
-use crate::{DEFAULT_RANGE, Mtu};
+use crate::{DEFAULT_RANGE, Encrypt, Mtu};
 
 pub use self::member_lists::{FLOW_READERS, GATEWAYS, OFTEN_OFF, TEMPORARY};
 pub use self::setting::{Comparison, DefaultRule, Setting, Sharing};
@@ -69,12 +69,13 @@ macro_rules! table {
 }
 
 table! {
-    /// Encrypt packets of pods between nodes
+    /// Encrypt packets of pods between nodes: true, false or auto
     ///
-    /// Packets between two peers are encrypted if at least one of the two has this option.
+    /// auto encrypts those that cross the internet. Packets between two peers are encrypted if at least one of
+    /// the two asks for that.
     #[arg(value_name = "SWITCH", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
-          default_missing_value = SWITCH_ON, value_parser = parse_lenient_switch, overrides_with = "encrypt")]
-    encrypt: bool => ENCRYPT("encrypt", "WEAVE_ENCRYPT", SWITCH_OFF) {
+          default_missing_value = SWITCH_ON, value_parser = Encrypt::parse_leniently, overrides_with = "encrypt")]
+    encrypt: Encrypt => ENCRYPT("encrypt", "WEAVE_ENCRYPT", Encrypt::AUTO) {
         chart_key: Some("encryption.enabled"),
         must_agree: true,
         sharing: Sharing::Restart,
@@ -94,15 +95,15 @@ table! {
 
     /// Drop packets that other hosts route to the pod CIDR through this node
     ///
-    /// Use it if untrusted hosts share the node's network. Published ports and Services keep working.
+    /// false makes the node a gateway, which admits all hosts in its network. In either case, published ports and Services keep working.
     #[arg(value_name = "SWITCH", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
           default_missing_value = SWITCH_ON, value_parser = parse_lenient_switch)]
-    no_gateway: bool => NO_GATEWAY("no-gateway", "WEAVE_NO_GATEWAY", SWITCH_OFF) {
+    no_gateway: bool => NO_GATEWAY("no-gateway", "WEAVE_NO_GATEWAY", SWITCH_ON) {
         sharing: Sharing::Restart,
         protection: Some(SWITCH_ON),
         loss: Some("hosts in the node's network can reach all containers"),
         after_change: Some("with no-gateway=true, only the nodes of `weave set gateways=NODE,…` are open"),
-        for_single_members: Some("name the open nodes with `weave set no-gateway=true gateways=NODE,…` on the admin node"),
+        for_single_members: Some("name the open nodes with `weave set gateways=NODE,…` on the admin node"),
     }
 
     /// Carry multicast and broadcast between pods. Only nodes with this option take part

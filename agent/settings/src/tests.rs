@@ -103,7 +103,8 @@ fn errors_name_flag_value_and_remedy() {
 
 #[test]
 fn password_enables_encryption_and_is_not_printed() {
-    let encrypts = |word| resolve::tests::resolved(&["--password", word], None).settings.network.encrypt;
+    let encrypts =
+        |word| resolve::tests::resolved(&["--password", word], None).settings.network.encrypt.is_always();
     let settings = parse(&["--password", "hunter2"]).unwrap();
     assert!(settings.check().is_ok() && encrypts("hunter2"));
     assert_eq!(settings.tunnels.password(), Some("hunter2"));

@@ -53,7 +53,7 @@ fn unknown_word_does_not_open_the_mesh() {
 fn unknown_word_turns_other_switches_on_with_a_warning() {
     for word in ["enabled", " "] {
         let launched = launched_with(&[("WEAVE_ENCRYPT", word)]);
-        assert!(launched.contains("encrypt: true"), "{launched}");
+        assert!(launched.contains("encrypt: Always"), "{launched}");
         assert!(launched.contains("notes: [\"WEAVE_ENCRYPT (or --encrypt) is"), "{launched}");
     }
     assert!(launched_with(&[("WEAVE_PASSWORD", " ")]).contains("password: Some("));

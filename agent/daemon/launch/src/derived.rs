@@ -34,7 +34,7 @@ use crate::tcp_port::TcpPortError;
 
 /// Returns whether the settings make packets pass through the agent, and not only through the kernel.
 pub(super) fn carries_packets(settings: &Settings) -> bool {
-    settings.network.encrypt || !settings.tunnels.allows(Method::FastDp)
+    settings.network.encrypt.is_always() || !settings.tunnels.allows(Method::FastDp)
 }
 
 /// Creates the router from the stored state. `founding` is the initial division of the pod CIDR, if a
@@ -76,7 +76,7 @@ pub(super) fn router(
         ipam: weave_ipam::Config { me, signer, range: settings.network.range, mode, alone },
         restored: loaded.ipam,
         encryption: weave_paths::EncryptionPolicy {
-            required: settings.network.encrypt,
+            required: settings.network.encrypt.is_always(),
             trusted: settings.network.trusted_subnets.concat(),
         },
         paths: loaded.paths,
@@ -118,7 +118,7 @@ fn features(settings: &Settings, has_tun: bool) -> Features {
         (has_tun && tunnels.allows(Method::Sleeve), Features::SLEEVE),
         (has_tun && tunnels.allows(Method::Quic), Features::QUIC),
         (has_tun && tunnels.allows_user_space(), Features::RELAY.with(Features::RENEWAL)),
-        (settings.network.encrypt, Features::ENCRYPT),
+        (settings.network.encrypt.is_always(), Features::ENCRYPT),
         (settings.network.ipv6_prefix.is_some(), Features::IPV6),
         (dns_domain(settings).as_deref() == Some(DEFAULT_DOMAIN), Features::DEFAULT_DOMAIN),
         (settings.kubernetes.is_outside(), Features::OUTSIDE),
@@ -156,7 +156,7 @@ pub(super) fn host_options(settings: &Settings, tcp_port: Option<u16>) -> HostOp
         masqueraded_peers: BTreeSet::new(),
         source_ports: if settings.node.masquerade_random { SourcePorts::Random } else { SourcePorts::Keep },
         keep_client_addresses: settings.keeps_client_addresses(),
-        is_gateway: !settings.network.no_gateway,
+        is_gateway: settings.is_gateway(),
         forwards_all: settings.kubernetes.kubernetes,
         forward_accept: settings.node.forward_accept,
         serves_dns: settings.serves_dns(),
@@ -213,7 +213,8 @@ pub(super) fn static_status(
     }
 
     let tcp_port = if tcp_error.is_some() { None } else { settings.network.tcp_port.map(NonZeroU16::get) };
-    let data = if settings.network.encrypt { DataEncryption::Enabled } else { DataEncryption::Disabled };
+    let data =
+        if settings.network.encrypt.is_always() { DataEncryption::Enabled } else { DataEncryption::Disabled };
     let control = if secrets.is_public() { ControlTrust::PublicSecret } else { ControlTrust::ClusterSecret };
     StaticStatus {
         names: settings.names,

@@ -1,10 +1,13 @@
 //! Spells a setting as options of `helm upgrade`.
 
 use super::options::shell_word;
-use crate::table::Setting;
+use crate::table::{ENCRYPT, Setting};
+use crate::values::{SWITCH_OFF, SWITCH_ON};
 
 /// The options outside the table for which the chart has a key.
-const OTHER_CHART_KEYS: [(&str, ChartKey); 4] = [
+const OTHER_CHART_KEYS: [(&str, ChartKey); 6] = [
+    ("gateway-nodes", ChartKey { path: "gateways.nodes", form: Form::List }),
+    ("gateway-clients", ChartKey { path: "gateways.clients", form: Form::List }),
     ("flow-log", ChartKey { path: "flowLog", form: Form::Plain }),
     ("no-masquerade", ChartKey { path: "noMasquerade", form: Form::List }),
     ("migrate-from", ChartKey { path: "migrateFrom", form: Form::Plain }),
@@ -57,11 +60,11 @@ pub(super) fn helm_options(name: &str, variable: &str, value: &str) -> String {
         return format!("--set-literal env.{variable}={}", shell_word(value));
     };
 
-    // `null` deletes a variable that the release has set earlier. But an agent that loses a protection, such as
-    // encryption, warns until it gets the default explicitly. The chart omits keys that have their default, so
-    // in that case the variable must carry the value.
-    let ends_protection =
-        Setting::named(name).is_some_and(|setting| setting.protection.is_some() && setting.default == value);
-    let in_env = if ends_protection { value } else { "null" };
-    format!("--set {},env.{variable}={}", key.assignment(value), shell_word(in_env))
+    // The chart's key only switches encryption on. Its default is no choice of the operator, so the variable
+    // carries the other values.
+    if name == ENCRYPT.name && value != SWITCH_ON {
+        return format!("--set {},env.{variable}={}", key.assignment(SWITCH_OFF), shell_word(value));
+    }
+    // `null` deletes a variable that the release has set earlier.
+    format!("--set {},env.{variable}=null", key.assignment(value))
 }

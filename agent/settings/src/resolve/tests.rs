@@ -37,7 +37,7 @@ fn shared_values_replace_own_options_only_while_locked() {
     assert_eq!(locked.ignored_options().len(), own.len());
 
     let unlocked = resolved(&own, Some((Source::UnlockedMesh, all)));
-    assert!(unlocked.refusals.is_empty() && unlocked.settings.network.encrypt);
+    assert!(unlocked.refusals.is_empty() && unlocked.settings.network.encrypt.is_always());
     assert_eq!(MTU.read(&unlocked.settings).unwrap(), "1400");
     assert_eq!(unlocked.changes_for_lock(values(all), false), values("mtu= trusted-subnets="));
     assert_eq!(

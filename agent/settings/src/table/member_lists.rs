@@ -6,7 +6,7 @@ use crate::values::{TEMPORARY_ADVICE, ValueError};
 /// The keyword for an empty list.
 const NONE: &str = "none";
 
-/// The members that have `no-gateway=false`, while the mesh has `no-gateway=true`.
+/// The members that have `no-gateway=false`.
 pub const GATEWAYS: Setting = Setting {
     after_change: Some(
         "all other nodes close, but a former gateway stays open while its agent is stopped or cut off",

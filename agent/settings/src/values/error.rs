@@ -19,6 +19,8 @@ pub(crate) const TEMPORARY_ADVICE: &str = "use `weave invite --temporary`, or te
 pub enum ValueError {
     #[error("write true or false")]
     Switch,
+    #[error("write true, false or auto")]
+    Encrypt,
     #[error("write a number from {} to {}, or 0 to derive it", Mtu::MIN, Mtu::MAX_JUMBO)]
     Mtu,
     #[error("write a number of connections, or 0 for no limit")]

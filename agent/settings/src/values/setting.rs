@@ -13,6 +13,7 @@ use weave_proto::{Cidr, Ipv6Prefix};
 
 use super::limits::{Mtu, Networks};
 use super::{List, OFF, OrOff, ValueError, list_items, or_off, parse_port_of, parse_switch, parse_trimmed};
+use crate::Encrypt;
 
 /// The prefix lengths of the largest and the smallest pod CIDR.
 const RANGE_PREFIXES: RangeInclusive<u8> = 8..=29;
@@ -65,6 +66,26 @@ impl SettingValue for bool {
 
     fn text(&self) -> String {
         self.to_string()
+    }
+}
+
+impl SettingValue for Encrypt {
+    const FORM: OptionForm = OptionForm::Switch;
+
+    fn parse_value(text: &str) -> Result<Self, ValueError> {
+        match parse_switch(text) {
+            Ok(true) => Ok(Self::Always),
+            Ok(false) => Ok(Self::Never),
+            Err(_) if trim(text).eq_ignore_ascii_case(Self::AUTO) => Ok(Self::Auto),
+            Err(_) => Err(ValueError::Encrypt),
+        }
+    }
+
+    fn text(&self) -> String {
+        match self {
+            Self::Auto => Self::AUTO.to_owned(),
+            Self::Always | Self::Never => self.is_always().text(),
+        }
     }
 }
 

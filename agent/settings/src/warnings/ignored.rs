@@ -14,10 +14,12 @@ struct Dependency {
     requirement: Requirement,
 }
 
-const DEPENDENCIES: [Dependency; 7] = [
+const DEPENDENCIES: [Dependency; 9] = [
     Dependency { option: "multicast-rate", requirement: Requirement::Multicast },
     Dependency { option: OptionSpec::NO_POLICIES.name, requirement: Requirement::NoPolicyDir },
     Dependency { option: "kube-peers", requirement: Requirement::Kubernetes },
+    Dependency { option: "gateway-nodes", requirement: Requirement::Kubernetes },
+    Dependency { option: OptionSpec::GATEWAY_CLIENTS.name, requirement: Requirement::Kubernetes },
     Dependency { option: "reclaim-after", requirement: Requirement::Kubernetes },
     Dependency { option: "api-server", requirement: Requirement::Kubernetes },
     Dependency { option: "dns-ttl", requirement: Requirement::Dns },

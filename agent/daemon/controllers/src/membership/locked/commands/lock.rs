@@ -21,11 +21,7 @@ impl MemberCommands {
             ));
         }
         let peers = self.event_loop.read(candidates).await?;
-        Ok(LockPreview {
-            kubernetes: self.inviter.is_cluster,
-            gateway: !self.settings.network.no_gateway,
-            peers,
-        })
+        Ok(LockPreview { kubernetes: self.inviter.is_cluster, gateway: self.settings.is_gateway(), peers })
     }
 
     /// Locks the mesh. Those peers of [`Self::preview`] that have one of the `keys` become its members. A key
@@ -41,7 +37,8 @@ impl MemberCommands {
         }
 
         let candidates = self.preview().await?.peers;
-        let all_encrypt = self.settings.network.encrypt && status.router.plaintext_peers.is_none();
+        let all_encrypt =
+            self.settings.network.encrypt.is_always() && status.router.plaintext_peers.is_none();
         let keys = BTreeSet::from_iter(keys);
         let known = candidates.into_iter().filter_map(|peer| peer.key.zip(peer.nickname));
         let peers = known.filter(|(key, _)| keys.contains(key)).collect();
