@@ -4,7 +4,8 @@
 # `make manifest` writes this file from the Helm chart in deploy/chart.
 #
 # Remove the last two documents (ValidatingAdmissionPolicy) before Kubernetes 1.30. Otherwise kubectl applies all others,
-# reports an error for these two and exits with 1.
+# reports an error for these two and exits with 1. Before Kubernetes 1.22, also replace the lines `maxUnavailable` and
+# `maxSurge` with `maxUnavailable: 10%`.
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -165,10 +166,9 @@ spec:
   updateStrategy:
     type: RollingUpdate
     rollingUpdate:
-      maxUnavailable: 10%
-      # With encryption, use these two lines instead (Kubernetes 1.22). An agent then runs until its successor works.
-      # maxUnavailable: 0
-      # maxSurge: 10%
+      # An agent runs until its successor works, because it carries the encrypted packets.
+      maxUnavailable: 0
+      maxSurge: 10%
   template:
     metadata:
       labels:
@@ -243,9 +243,14 @@ spec:
             # The pod CIDR of a new mesh. The default is the cluster's, or 10.32.0.0/12 if the cluster names none.
             # - name: IPALLOC_RANGE
             #   value: 10.32.0.0/12
-            # Encrypts the packets of pods. The agent then needs `maxSurge` above and `cpu: 300m` below. See docs/tasks/encryption.md.
+            # Encrypts all packets of pods, and not only those across the internet. The agent then needs `cpu: 300m` below.
+            # See docs/tasks/encryption.md.
             # - name: WEAVE_ENCRYPT
             #   value: "true"
+            # The networks that may route packets to pods, such as a control plane that is not a Node.
+            # See docs/tasks/kubernetes/operate.md.
+            # - name: WEAVE_GATEWAY_CLIENTS
+            #   value: 192.0.2.0/28
             # Gives new pods an IPv6 address, too: auto, or a prefix such as fd12:3456:789a::/64. See docs/tasks/ipv6.md.
             # - name: WEAVE_IPV6_PREFIX
             #   value: auto

@@ -12,7 +12,8 @@ cat << 'EOF'
 # `make manifest` writes this file from the Helm chart in deploy/chart.
 #
 # Remove the last two documents (ValidatingAdmissionPolicy) before Kubernetes 1.30. Otherwise kubectl applies all others,
-# reports an error for these two and exits with 1.
+# reports an error for these two and exits with 1. Before Kubernetes 1.22, also replace the lines `maxUnavailable` and
+# `maxSurge` with `maxUnavailable: 10%`.
 EOF
 "$helm" template weave-net "$(dirname "${BASH_SOURCE[0]}")" --namespace kube-system --kube-version 1.30.0 "${@:2}" |
     sed -e 1d -e '/^# Source: /d' -e /INSTALLED_BY_HELM/d

@@ -26,7 +26,16 @@ noMasquerade: []
 # Sends the traffic of pods through other Nodes. Each route has `to` (a network, or default) and `via` (Nodes, the preferred one
 # first), and may have `from` (namespaces) and `except` (networks). See docs/tasks/routes.md.
 #   - {to: default, via: [edge-1, edge-2], from: [billing]}
-routes: []
+# An upgrade removes all routes only if you write [].
+routes:
+
+# Who may route packets to pods from outside the cluster. By default nobody may. Services and host ports need no gateway.
+# See docs/tasks/kubernetes/operate.md.
+gateways:
+  # The Nodes that admit all hosts in their network, for example [edge-1].
+  nodes: []
+  # The networks that all Nodes admit, for example [192.0.2.0/28] for a control plane that is not a Node and calls webhooks.
+  clients: []
 
 # A TCP port on which the agents accept nodes without UDP, such as 443. 0 opens none. See docs/tasks/nodes-anywhere.md.
 tcpPort: 0
@@ -42,7 +51,8 @@ image:
   pullSecrets: []
 
 encryption:
-  # Encrypts the packets of pods between nodes. See docs/tasks/encryption.md.
+  # Encrypts all packets of pods between nodes, and not only those across the internet. To undo that, also set
+  # env.WEAVE_ENCRYPT to auto. See docs/tasks/encryption.md.
   enabled: false
   # Does the same in Weave Net's way: the name of a Secret in kube-system with any text in the key `weave-passwd`.
   passwordSecret: ""
@@ -95,8 +105,8 @@ updateStrategy:
 # How many nodes get a new version at the same time. updateStrategy.rollingUpdate.maxUnavailable overrides it.
 maxUnavailable: 10%
 
-# Whether an old agent runs until its successor works. `auto` does that if packets pass through the agents, as with encryption.
-# It needs Kubernetes 1.22. On a full Node, the second pod evicts one of a lower priority. See docs/tasks/kubernetes/upgrade.md.
+# Whether an old agent runs until its successor works, so that encrypted packets keep flowing. `auto` does that from Kubernetes 1.22.
+# On a full Node, the second pod evicts one of a lower priority. See docs/tasks/kubernetes/upgrade.md.
 handover: auto
 
 resources:

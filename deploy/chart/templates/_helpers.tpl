@@ -5,42 +5,97 @@
   {{- end }}
 {{- end }}
 
-{{- /* Prints "true" if the values switch encryption on, in any of the four ways. */}}
-{{- define "weave.encrypts" }}
-  {{- include "weave.removeNullVariables" . }}
-  {{- $env := .Values.env | default dict }}
-  {{- $switch := get $env "WEAVE_ENCRYPT" | toString | lower }}
-  {{- $isOff := has $switch (list "" "0" "false" "f" "no" "n" "off") }}
-  {{- if and .Values.encryption.enabled (hasKey $env "WEAVE_ENCRYPT") $isOff }}
-    {{- fail "encryption.enabled switches encryption on, and env.WEAVE_ENCRYPT switches it off: remove one of them" }}
-  {{- end }}
-  {{- if or .Values.encryption.enabled .Values.encryption.passwordSecret $env.WEAVE_PASSWORD (not $isOff) }}true{{ end }}
-{{- end }}
-
-{{- /* Prints "true" if this is an upgrade of agents that encrypt. Helm renders the chart before it changes the cluster. */}}
-{{- define "weave.encrypted" }}
-  {{- $off := list "" "0" "false" "f" "no" "n" "off" }}
-  {{- $encrypted := false }}
+{{- /* Prints the variables of this release's present agents as JSON. Helm renders the chart before it changes the cluster. */}}
+{{- define "weave.presentVariables" }}
+  {{- $env := dict }}
   {{- range .Release.IsUpgrade | ternary (list "weave-net" "weave-net2") list }}
     {{- $agents := lookup "apps/v1" "DaemonSet" "kube-system" . }}
     {{- if eq (dig "metadata" "annotations" "meta.helm.sh/release-name" "" $agents) $.Release.Name }}
       {{- range (first $agents.spec.template.spec.containers).env }}
-        {{- if and (has .name (list "WEAVE_PASSWORD" "WEAVE_ENCRYPT")) (or .valueFrom (not (has (.value | default "" | lower) $off))) }}
-          {{- $encrypted = true }}
-        {{- end }}
+        {{- $_ := set $env .name (hasKey . "valueFrom" | ternary "secret" (.value | default "")) }}
       {{- end }}
     {{- end }}
   {{- end }}
-  {{- if $encrypted }}true{{ end }}
+  {{- toJson $env }}
 {{- end }}
 
-{{- /* Prints "true" if an old pod runs until its successor works. */}}
+{{- /* Prints what these variables say about encryption: "all", "less", or nothing. An option overrides the variable. */}}
+{{- define "weave.encryption" }}
+  {{- $option := regexFindAll `--encrypt(=\S*)?` (toString .EXTRA_ARGS) -1 | last | default "" }}
+  {{- $switch := regexReplaceAll `^--encrypt=|['"]` $option "" | default (get . "WEAVE_ENCRYPT" | toString) | lower }}
+  {{- if or .WEAVE_PASSWORD (not (has $switch (list "" "auto" "0" "false" "f" "no" "n" "off"))) }}all
+  {{- else if $switch }}less
+  {{- end }}
+{{- end }}
+
+{{- /* Prints "true" if the values switch encryption on for all packets. */}}
+{{- define "weave.encrypts" }}
+  {{- include "weave.removeNullVariables" . }}
+  {{- $byVariables := include "weave.encryption" (.Values.env | default dict) }}
+  {{- if and .Values.encryption.enabled (eq $byVariables "less") }}
+    {{- fail "encryption.enabled switches encryption on, and env.WEAVE_ENCRYPT switches it off: remove one of them" }}
+  {{- end }}
+  {{- if or .Values.encryption.enabled .Values.encryption.passwordSecret (eq $byVariables "all") }}true{{ end }}
+{{- end }}
+
+{{- /* Refuses an upgrade that drops encryption or the routes without saying so. With --set or -f, Helm resets all other values. */}}
+{{- define "weave.keepProtections" }}
+  {{- $hasEncrypted := eq (include "weave.presentVariables" . | fromJson | include "weave.encryption") "all" }}
+  {{- if and $hasEncrypted (not (include "weave.encrypts" .)) (not (include "weave.encryption" (.Values.env | default dict))) }}
+    {{- fail (cat
+      "the agents encrypt all packets, but the values of this upgrade do not."
+      "To keep your values, add `--reset-then-reuse-values`, or set encryption.enabled=true."
+      "To encrypt only across the internet, add `--set env.WEAVE_ENCRYPT=auto`") }}
+  {{- end }}
+  {{- if and .Release.IsUpgrade (not (kindIs "slice" .Values.routes)) }}
+    {{- $routes := lookup "v1" "ConfigMap" "kube-system" "weave-net-routes" }}
+    {{- if eq (dig "metadata" "annotations" "meta.helm.sh/release-name" "" $routes) .Release.Name }}
+      {{- fail (cat
+        "the release has routes, but the values of this upgrade have none."
+        "To keep your values, add `--reset-then-reuse-values`. To remove all routes, add `--set-json routes=[]`") }}
+    {{- end }}
+  {{- end }}
+{{- end }}
+
+{{- /* Prints the variables that follow from the values, as JSON. Helm 4 refuses a name that appears twice, so `env` replaces the others. */}}
+{{- define "weave.variables" }}
+  {{- $env := dict }}
+  {{- range $name, $value := dict
+    "IPALLOC_RANGE" .Values.ipallocRange
+    "KUBERNETES_SERVICE_HOST" .Values.apiServer.host
+    "KUBERNETES_SERVICE_PORT" (and .Values.apiServer.host .Values.apiServer.port)
+    "WEAVE_ENCRYPT" .Values.encryption.enabled
+    "WEAVE_GATEWAY_CLIENTS" (join "," (.Values.gateways).clients)
+    "WEAVE_GATEWAY_NODES" (join "," (.Values.gateways).nodes)
+    "WEAVE_IPV6_PREFIX" .Values.ipv6Prefix
+    "WEAVE_MIGRATE_FROM" .Values.migrateFrom
+    "WEAVE_MULTICAST" .Values.multicast
+    "WEAVE_NO_MASQUERADE" (join "," .Values.noMasquerade)
+    "WEAVE_SECOND_NAMES" (eq (include "weave.name" .) "weave-net2")
+    "WEAVE_TCP_PORT" .Values.tcpPort }}
+    {{- if $value }}{{ $_ := set $env $name $value }}{{ end }}
+  {{- end }}
+  {{- /* In a file of values, Helm reads off as false. */}}
+  {{- if kindIs "bool" .Values.ipv6Prefix }}{{ $_ := set $env "WEAVE_IPV6_PREFIX" "off" }}{{ end }}
+  {{- if eq (toString .Values.flowLog) "false" }}{{ $_ := set $env "WEAVE_FLOW_LOG" false }}{{ end }}
+  {{- if (.Values.metrics).enabled }}
+    {{- /* An address of `kubectl set env` stays if it has the same port. Helm 4 would refuse to change it. */}}
+    {{- $address := printf ":%s" (include "weave.metricsPort" .) }}
+    {{- $present := get (include "weave.presentVariables" . | fromJson) "WEAVE_METRICS_ADDR" }}
+    {{- $_ := set $env "WEAVE_METRICS_ADDR" (eq $present (print "0.0.0.0" $address) | ternary $present $address) }}
+  {{- end }}
+  {{- range $name, $value := .Values.env }}
+    {{- /* The agent ignores an empty variable, which must not hide a value such as encryption.enabled. */}}
+    {{- if or (toString $value) (not (hasKey $env $name)) }}{{ $_ := set $env $name $value }}{{ end }}
+  {{- end }}
+  {{- if .Values.encryption.passwordSecret }}{{ $_ := unset $env "WEAVE_PASSWORD" }}{{ end }}
+  {{- toJson $env }}
+{{- end }}
+
+{{- /* Prints "true" if an old pod runs until its successor works. Any cluster may get a Node to which the agents carry the packets. */}}
 {{- define "weave.handsOver" }}
-  {{- $env := .Values.env | default dict }}
-  {{- $hasTunnels := or (int .Values.tcpPort) (pick $env "WEAVE_ENCRYPT" "WEAVE_NO_FASTDP" "WEAVE_TCP_PORT") (regexMatch "--(encrypt|methods|no-fastdp)" (toString $env.EXTRA_ARGS)) }}
-  {{- $isNeeded := or $hasTunnels (include "weave.encrypts" .) (include "weave.encrypted" .) }}
   {{- $isPossible := semverCompare ">=1.22-0" .Capabilities.KubeVersion.Version }}
-  {{- if kindIs "bool" .Values.handover | ternary .Values.handover (and $isNeeded $isPossible) }}true{{ end }}
+  {{- if kindIs "bool" .Values.handover | ternary .Values.handover $isPossible }}true{{ end }}
 {{- end }}
 
 {{- /* Prints the agent's resources, with a number in the place of `cpu: auto`. */}}

@@ -5,6 +5,7 @@
 {{- if and (eq .Values.migrateFrom "weave-net") (eq (.Values.ipallocRange | default "10.32.0.0/12") "10.32.0.0/12") -}}
 {{- fail "Weave Net has the range 10.32.0.0/12: set ipallocRange to another one, such as 10.48.0.0/12" -}}
 {{- end -}}
+{{- include "weave.keepProtections" . -}}
 {{- if .Release.IsUpgrade -}}
 {{- $old := include "weave.clusterRange" $name -}}
 {{- $new := include "weave.range" (merge (dict) (.Values.env | default dict) (dict "IPALLOC_RANGE" .Values.ipallocRange)) -}}
@@ -68,6 +69,9 @@ metadata:
   namespace: kube-system
   labels:
     name: {{ $name }}
+  annotations:
+    # Under Argo CD, the chart cannot refuse values that lack the routes. Delete this object to remove them all.
+    argocd.argoproj.io/sync-options: Prune=false
 data:
   routes.yaml: |
     {{- toYaml . | nindent 4 }}
@@ -202,13 +206,11 @@ spec:
     rollingUpdate:
       {{- $limit := ((.Values.updateStrategy).rollingUpdate).maxUnavailable | default .Values.maxUnavailable }}
       {{- if include "weave.handsOver" . }}
+      # An agent runs until its successor works, because it carries the encrypted packets.
       maxUnavailable: 0
       maxSurge: {{ $limit }}
       {{- else }}
       maxUnavailable: {{ $limit }}
-      # With encryption, use these two lines instead (Kubernetes 1.22). An agent then runs until its successor works.
-      # maxUnavailable: 0
-      # maxSurge: {{ $limit }}
       {{- end }}
     {{- end }}
   template:
@@ -278,78 +280,45 @@ spec:
           # `kubectl describe pod` shows why the agent cannot start.
           terminationMessagePolicy: FallbackToLogsOnError
           env:
+            {{- $env := include "weave.variables" . | fromJson }}
+            {{- if not (hasKey $env "NODE_NAME") }}
             - name: NODE_NAME
               valueFrom:
                 fieldRef:
                   fieldPath: spec.nodeName
+            {{- end }}
             # The pod CIDR of a new mesh. The default is the cluster's, or 10.32.0.0/12 if the cluster names none.
-            {{- if .Values.ipallocRange }}
-            - name: IPALLOC_RANGE
-              value: {{ .Values.ipallocRange }}
-            {{- else }}
             # - name: IPALLOC_RANGE
             #   value: 10.32.0.0/12
-            {{- end }}
-            # Encrypts the packets of pods. The agent then needs `maxSurge` above and `cpu: 300m` below. See docs/tasks/encryption.md.
-            {{- if and .Values.encryption.enabled (not (.Values.env).WEAVE_ENCRYPT) }}
-            - name: WEAVE_ENCRYPT
-              value: "true"
-            {{- else }}
+            # Encrypts all packets of pods, and not only those across the internet. The agent then needs `cpu: 300m` below.
+            # See docs/tasks/encryption.md.
             # - name: WEAVE_ENCRYPT
             #   value: "true"
-            {{- end }}
+            # The networks that may route packets to pods, such as a control plane that is not a Node.
+            # See docs/tasks/kubernetes/operate.md.
+            # - name: WEAVE_GATEWAY_CLIENTS
+            #   value: 192.0.2.0/28
             # Gives new pods an IPv6 address, too: auto, or a prefix such as fd12:3456:789a::/64. See docs/tasks/ipv6.md.
-            {{- /* In a file of values, Helm reads off as false. */}}
-            {{- if or .Values.ipv6Prefix (kindIs "bool" .Values.ipv6Prefix) }}
-            - name: WEAVE_IPV6_PREFIX
-              value: {{ .Values.ipv6Prefix | default "off" | quote }}
-            {{- else }}
             # - name: WEAVE_IPV6_PREFIX
             #   value: auto
-            {{- end }}
             # Carries multicast and broadcast between pods. See docs/tasks/multicast.md.
-            {{- if .Values.multicast }}
-            - name: WEAVE_MULTICAST
-              value: "true"
-            {{- else }}
             # - name: WEAVE_MULTICAST
             #   value: "true"
-            {{- end }}
             # Switches off the log of who connects to whom. See docs/tasks/flow-log.md.
-            {{- if eq (toString .Values.flowLog) "false" }}
-            - name: WEAVE_FLOW_LOG
-              value: "false"
-            {{- else }}
             # - name: WEAVE_FLOW_LOG
             #   value: "false"
-            {{- end }}
-            {{- if .Values.tcpPort }}
-            - name: WEAVE_TCP_PORT
-              value: {{ .Values.tcpPort | quote }}
-            {{- end }}
-            {{- if and (.Values.metrics).enabled (not (hasKey (.Values.env | default dict) "WEAVE_METRICS_ADDR")) }}
-            - name: WEAVE_METRICS_ADDR
-              value: ":{{ include "weave.metricsPort" . }}"
-            {{- end }}
             - {name: INSTALLED_BY_HELM, value: "true"} # The agent's advice then names values of the chart.
             # Lets this agent replace that of an older pod on the same Node.
             - name: WEAVE_HANDOVER
-              value: "true"
+              value: {{ dig "WEAVE_HANDOVER" true $env | quote }}
             # Where /proc/sys of the host is mounted. The container's own is read-only.
             - name: WEAVE_PROC_SYS
-              value: /host/proc/sys
-            {{- if .Values.apiServer.host }}
-            - name: KUBERNETES_SERVICE_HOST
-              value: {{ .Values.apiServer.host | quote }}
-            - name: KUBERNETES_SERVICE_PORT
-              value: {{ .Values.apiServer.port | quote }}
-            {{- else }}
+              value: {{ dig "WEAVE_PROC_SYS" "/host/proc/sys" $env }}
             # Set these if the API server's Service cannot be reached before pods have a network:
             # - name: KUBERNETES_SERVICE_HOST
             #   value: 192.0.2.10
             # - name: KUBERNETES_SERVICE_PORT
             #   value: "6443"
-            {{- end }}
             {{- with .Values.encryption.passwordSecret }}
             - name: WEAVE_PASSWORD
               valueFrom:
@@ -357,19 +326,7 @@ spec:
                   name: {{ . }}
                   key: weave-passwd
             {{- end }}
-            {{- with .Values.migrateFrom }}
-            - name: WEAVE_MIGRATE_FROM
-              value: {{ . | quote }}
-            {{- end }}
-            {{- if $second }}
-            - name: WEAVE_SECOND_NAMES
-              value: "true"
-            {{- end }}
-            {{- with .Values.noMasquerade }}
-            - name: WEAVE_NO_MASQUERADE
-              value: {{ join "," . | quote }}
-            {{- end }}
-            {{- range $name, $value := .Values.env }}
+            {{- range $name, $value := omit $env "INSTALLED_BY_HELM" "WEAVE_HANDOVER" "WEAVE_PROC_SYS" }}
             - name: {{ $name }}
               {{- /* Helm reads numbers of a file as floats, and would print 2592000 as 2.592e+06. */}}
               value: {{ kindIs "string" $value | ternary $value (toJson $value) | quote }}

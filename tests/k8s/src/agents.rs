@@ -37,7 +37,9 @@ impl Agents {
     pub fn start_oldest(lab: &Lab, names: &[&str]) -> Result<Self> {
         let plane = ControlPlane::start_with(lab, names, OLDEST_API_SERVER, Families::Ipv4)?;
         let kubectl = plane.kubectl()?;
-        let applied = kubectl.netns().finish(kubectl.command(&["apply", "-f", "-"]), &manifest()?)?;
+        // The manifest's head asks for this change.
+        let manifest = manifest()?.replace("maxUnavailable: 0\n      maxSurge: 10%", "maxUnavailable: 10%");
+        let applied = kubectl.netns().finish(kubectl.command(&["apply", "-f", "-"]), &manifest)?;
         let errors: Vec<_> = applied.stderr.lines().filter(|line| !line.starts_with("ensure CRDs")).collect();
         let is_expected = |line: &&str| line.contains("no matches for kind \"ValidatingAdmissionPolicy");
         ensure!(errors.len() == 2 && errors.iter().all(is_expected), "{}", applied.output());

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::json;
 use weave_k8s::ControlPlane;
 use weave_k8s::cluster::manifest;
@@ -47,13 +47,15 @@ fn chart_renders_the_plain_manifest_and_every_setting() -> Result<()> {
     ensure!(rendered.matches("FallbackToLogsOnError").count() == 2, "a container hides why it has failed");
 
     let settings = [
-        ("ipallocRange=10.64.0.0/14", "value: 10.64.0.0/14"),
+        ("ipallocRange=10.64.0.0/14", "value: \"10.64.0.0/14\""),
         ("ipv6Prefix=fd00:6::/64", "- name: WEAVE_IPV6_PREFIX\n              value: \"fd00:6::/64\""),
         ("image.repository=example.org/net", "image: example.org/net:0.7.0"),
         ("multicast=true", "\n            - name: WEAVE_MULTICAST"),
         ("tcpPort=443", "BPF, NET_BIND_SERVICE]"),
         ("flowLog=false", "\n            - name: WEAVE_FLOW_LOG"),
         ("noMasquerade={10.0.0.0/8,192.168.0.0/16}", "value: \"10.0.0.0/8,192.168.0.0/16\""),
+        ("gateways.nodes={edge-1,edge-2}", "WEAVE_GATEWAY_NODES\n              value: \"edge-1,edge-2\""),
+        ("gateways.clients={192.0.2.0/28}", "WEAVE_GATEWAY_CLIENTS\n              value: \"192.0.2.0/28\""),
         ("image.pullPolicy=Always", "imagePullPolicy: Always"),
         ("image.pullSecrets[0].name=key", "imagePullSecrets:\n        - name: key"),
         ("encryption.passwordSecret=pass", "name: pass\n                  key: weave-passwd"),
@@ -91,8 +93,29 @@ fn chart_renders_the_plain_manifest_and_every_setting() -> Result<()> {
     )?;
     check_refused(render("routes[0].to=default,routes[0].via={a},routes[0].form={shop}"), "form")?;
     check_refused(render("routes[0].to=default"), "via")?;
-    check_rendered("maxUnavailable=3", "  maxUnavailable: 3")?;
-    check_rendered("handover=true", "  maxSurge: 10%")
+    check_rendered("handover=false,maxUnavailable=3", "  maxUnavailable: 3")
+}
+
+/// Helm 4 refuses a variable that appears twice.
+#[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
+fn variable_in_env_replaces_that_of_a_value() -> Result<()> {
+    let values = "ipallocRange=10.64.0.0/14,ipv6Prefix=auto,multicast=true,flowLog=false,tcpPort=443,secondNames=true,\
+                  migrateFrom=flannel,noMasquerade={10.1.0.0/16},gateways.nodes={a},gateways.clients={10.2.0.0/16},\
+                  apiServer.host=api,encryption.enabled=true,encryption.passwordSecret=pass";
+    let variables = |settings: &str| -> Result<Vec<String>> {
+        let rendered = render(settings)?;
+        let (_, agent) = rendered.split_once("  env:\n").context("no variables")?;
+        let (list, _) = agent.split_once("  resources:").context("no resources")?;
+        let mut names = Vec::from_iter(list.lines().filter_map(|line| line.trim().strip_prefix("- name: ")));
+        names.sort_unstable();
+        Ok(names.into_iter().map(str::to_owned).collect())
+    };
+    let names = variables(values)?;
+    let again = String::from_iter(names.iter().map(|name| format!(",env.{name}=1")));
+    let with_env = variables(&format!("{values}{again}"))?;
+    ensure!(names.len() > 15 && with_env == names, "{names:?} became {with_env:?}");
+    Ok(())
 }
 
 #[test]
@@ -160,7 +183,8 @@ fn chart_keeps_the_cluster_secret_on_upgrade_and_leaves_nothing() {
         let path = format!("-o=jsonpath={containers}");
         let policy = kubectl.run(&["-n", "kube-system", "get", "daemonset", "weave-net", &path])?;
         ensure!(policy == "Always", "the upgrade did not change the DaemonSet: {policy}");
-        check_dropped_encryption(&plane, &release)?;
+        check_dropped_protections(&plane, &release)?;
+        check_metrics_after_set_env(&plane, &release)?;
         helm.run(&["uninstall", "weave-net", "--namespace", "kube-system"])?;
         let kinds = "serviceaccounts,secrets,configmaps,clusterroles,clusterrolebindings,roles,rolebindings,daemonsets";
         let left = kubectl.run(&["get", kinds, "--all-namespaces", "-l", "name=weave-net", "-o", "name"])?;
@@ -169,32 +193,37 @@ fn chart_keeps_the_cluster_secret_on_upgrade_and_leaves_nothing() {
     });
 }
 
-/// Checks that only an upgrade that drops the encryption warns, and that its advice restores the encryption.
-fn check_dropped_encryption(plane: &ControlPlane, release: &[&str]) -> Result<()> {
+/// Checks that an upgrade that would drop a protection changes nothing, and that both ways out of the refusal work.
+fn check_dropped_protections(plane: &ControlPlane, release: &[&str]) -> Result<()> {
     let (helm, kubectl) = (plane.helm()?, plane.kubectl()?);
     let upgrade = |options: &[&str]| helm.run(&[&["upgrade"], release, options].concat());
-    let upgrade_quietly = |options: &[&str]| {
-        let notes = upgrade(options)?;
-        ensure!(!notes.contains("WARNING"), "{options:?}: {notes}");
-        Ok(())
-    };
-    upgrade_quietly(&["--set=env.WEAVE_ENCRYPT=false"])?;
-    upgrade_quietly(&["--set=image.tag=new"])?;
-    for (setting, variable) in [
-        ("encryption.enabled=true", "WEAVE_ENCRYPT"),
-        ("encryption.passwordSecret=pass", "WEAVE_PASSWORD"),
-        ("env.WEAVE_ENCRYPT=true", "WEAVE_ENCRYPT"),
+    let objects = || kubectl.run(&["-n", "kube-system", "get", "daemonsets,configmaps", "-o", "yaml"]);
+    for (setting, trace) in [
+        ("encryption.enabled=true", "name: WEAVE_ENCRYPT\n            value: \"true\""),
+        ("encryption.passwordSecret=pass", "name: WEAVE_PASSWORD"),
+        ("env.EXTRA_ARGS=--encrypt", "value: --encrypt"),
+        ("routes[0].to=default,routes[0].via={edge}", "sync-options: Prune=false"),
     ] {
-        let notes = upgrade(&["--set", setting])?;
-        ensure!(!notes.contains("WARNING") && notes.contains("`helm uninstall` stops"), "{setting}: {notes}");
-        let notes = upgrade(&["--set=image.tag=new"])?;
-        let advice = notes.lines().find_map(|line| line.strip_prefix("  helm ")).context(notes.clone())?;
-        helm.run(&advice.split(' ').collect::<Vec<_>>())?;
-        upgrade_quietly(&["--set=image.tag=new", "--reset-then-reuse-values"])?;
-        let agents = kubectl.get(&["-n", "kube-system", "daemonset", "weave-net"])?["spec"].to_string();
-        ensure!(agents.contains(variable) && agents.contains("weave-net:new"), "{agents}");
+        upgrade(&["--set", setting])?;
+        let refusal = format!("{:#}", upgrade(&["--set=image.tag=new"]).err().context(setting)?);
+        let ways_out = Vec::from_iter(refusal.split('`').filter(|part| part.starts_with("--")));
+        let [.., keep, end] = ways_out[..] else { bail!("{refusal}") };
+
+        upgrade(&["--set=image.tag=new", keep])?;
+        let kept = objects()?;
+        ensure!(kept.contains(trace) && kept.contains("weave-net:new"), "{setting}: {kept}");
+        upgrade(&Vec::from_iter(end.split(' ')))?;
+        ensure!(!objects()?.contains(trace), "{end} does not end {setting}");
+        upgrade(&["--set=image.tag=other"])?;
     }
     Ok(())
+}
+
+/// Helm 4 refuses to change a field that another tool has set.
+fn check_metrics_after_set_env(plane: &ControlPlane, release: &[&str]) -> Result<()> {
+    let set = "-n kube-system set env daemonset/weave-net -c weave WEAVE_METRICS_ADDR=0.0.0.0:6782";
+    plane.kubectl()?.run(&Vec::from_iter(set.split(' ')))?;
+    plane.helm()?.run(&[&["upgrade"], release, &["--set=metrics.enabled=true"]].concat()).map(drop)
 }
 
 #[test]
@@ -205,7 +234,7 @@ fn chart_renders_the_usual_values_of_a_pod() -> Result<()> {
     check_rendered("nodeSelector.pool=a", "kubernetes.io/os: linux\n        pool: a")?;
     check_rendered("priorityClassName=high", "priorityClassName: high")?;
     check_rendered("updateStrategy.type=OnDelete", "type: OnDelete\n  template:")?;
-    check_rendered("updateStrategy.rollingUpdate.maxUnavailable=4", "maxUnavailable: 4")?;
+    check_rendered("updateStrategy.rollingUpdate.maxUnavailable=4", "maxSurge: 4")?;
     check_rendered("extraVolumes[0].name=ca", "FileOrCreate\n        - name: ca")?;
     check_rendered("extraVolumeMounts[0].name=ca,extraVolumeMounts[0].mountPath=/ca", "ca\n      volumes:")?;
     check_refused(render("podLabels.name=other"), "remove podLabels.name")?;
@@ -357,7 +386,7 @@ fn chart_contains_the_alerts_and_the_dashboard_unchanged() -> Result<()> {
 #[ignore = "needs Kubernetes: make k8s-test"]
 fn values_that_older_charts_lack_may_be_missing() -> Result<()> {
     let missing = "image.digest=null,nodeSelector=null,priorityClassName=null,podLabels=null,podAnnotations=null,\
-                   extraVolumes=null,extraVolumeMounts=null,updateStrategy=null,\
+                   extraVolumes=null,extraVolumeMounts=null,gateways=null,updateStrategy=null,\
                    metrics=null,serviceMonitor=null,prometheusRule=null,dashboard=null";
     check_rendered(missing, &render("metrics.enabled=false")?)
 }

@@ -156,9 +156,9 @@ fn web() -> serde_json::Value {
 
 /// Returns the manifest with the update strategy of the procedure.
 fn with_on_delete_strategy(manifest: &str) -> Result<String> {
-    let strategy = "    type: RollingUpdate\n    rollingUpdate:\n      maxUnavailable: 10%\n";
-    ensure!(manifest.contains(strategy), "the manifest has another update strategy");
-    Ok(manifest.replace(strategy, "    type: OnDelete\n"))
+    let (head, rest) = manifest.split_once("    type: RollingUpdate\n").context("no update strategy")?;
+    let (_, tail) = rest.split_once("  template:\n").context("no template")?;
+    Ok(format!("{head}    type: OnDelete\n  template:\n{tail}"))
 }
 
 fn wait_for_web(cluster: &Cluster) -> Result<()> {
