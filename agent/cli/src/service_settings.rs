@@ -25,7 +25,7 @@ use weave_settings::unused_variables;
 use weave_settings::values::parse_switch;
 
 use self::syntax::{Assignment, Statement, intended_value, is_read_by_systemd, statements};
-use super::values::has_type;
+use super::values::is_switch;
 pub(super) use weave_settings::advice::SETTINGS_FILE as FILE;
 
 /// The commands that take their defaults from the file. None may have an option for a secret, because
@@ -147,11 +147,11 @@ impl ServiceSettings {
     }
 
     /// Returns a warning for each protection that the file asks for, but that is no explicit option of this
-    /// start. A *protection* is a setting, such as encryption, for which [`TABLE`] describes a `loss`.
+    /// start. A *protection* is a setting, such as encryption, that later starts keep.
     pub(super) fn unapplied_protections(&self, is_explicit: impl Fn(&str) -> bool) -> Vec<String> {
         let text = self.text();
         let mut warnings = Vec::new();
-        for setting in TABLE.iter().filter(|setting| setting.loss.is_some()) {
+        for setting in TABLE.iter().filter(|setting| setting.is_kept) {
             let name = setting.name;
             let Some(variable) = setting.variable() else { continue };
             let Some(value) = intended_value(&text, variable) else { continue };
@@ -189,7 +189,7 @@ fn advice_on_form(line: &str, launch: &Command) -> String {
         })
     });
     let Some(option) = option else { return "write NAME=VALUE, or begin a comment with #".to_owned() };
-    let value = if has_type::<bool>(option) { "true" } else { "VALUE" };
+    let value = if is_switch(option) { "true" } else { "VALUE" };
     match option.get_env() {
         Some(name) => format!("write it in the form {}={value}", name.display()),
         None => "this option has no variable, so add it to ExecStart with `systemctl edit --full weave`"

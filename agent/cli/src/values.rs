@@ -54,13 +54,18 @@ fn counts_as_unset(name: &OsStr) -> bool {
     }
 }
 
+/// Returns whether an option takes `true` and `false`.
+pub(super) fn is_switch(arg: &Arg) -> bool {
+    has_type::<bool>(arg) || has_type::<Encrypt>(arg)
+}
+
 pub(super) fn has_type<T: 'static>(arg: &Arg) -> bool {
     arg.get_value_parser().type_id() == TypeId::of::<T>()
 }
 
 /// Returns a warning for each switch of the command that an unknown word has turned on.
 pub(super) fn unclear_switches(command: &Command, matches: &ArgMatches) -> Vec<String> {
-    let switches = command.get_arguments().filter(|arg| has_type::<bool>(arg) || has_type::<Encrypt>(arg));
+    let switches = command.get_arguments().filter(|arg| is_switch(arg));
     switches.filter_map(|switch| unclear_switch(switch, matches)).collect()
 }
 

@@ -16,10 +16,9 @@ use self::options::{OptionRule, PLACEHOLDER, shell_word};
 use self::unit::is_unit_active;
 use crate::OptionSpec;
 use crate::sources::{Decision, Source};
-use crate::table::{SECOND_NAMES, Setting};
+use crate::table::{ENCRYPT, SECOND_NAMES, Setting};
 use crate::values::{SWITCH_ON, parse_switch};
 
-pub(crate) use self::unit::is_hidden_from_unit;
 pub use self::unit::{has_unit, has_unit_below, is_service};
 
 /// The unit's `EnvironmentFile`.
@@ -96,10 +95,6 @@ impl Deployment {
         matches!(self, Self::Manifest(_) | Self::Helm)
     }
 
-    pub(crate) const fn has_unit(self) -> bool {
-        matches!(self, Self::Unit | Self::InactiveUnit)
-    }
-
     /// Returns what the operator applies to restore weave's objects in Kubernetes. The plain manifest would
     /// reset a chart's values.
     pub fn manifest(self) -> &'static str {
@@ -128,8 +123,8 @@ impl Deployment {
         if source == Source::Password {
             return "give the secret with --secret-file instead of --password".to_owned();
         }
-        // The values of a cluster are as lasting as its mesh.
-        let rule = if source == Source::Cluster {
+        // Except for encryption, the values of a cluster are as lasting as its mesh.
+        let rule = if source == Source::Cluster && name != ENCRYPT.name {
             OptionRule::FixedInMesh
         } else {
             OptionRule::of(name, self.is_in_kubernetes())
@@ -161,6 +156,7 @@ impl Deployment {
             Source::Default
             | Source::Token
             | Source::UnlockedMesh
+            | Source::Saved
             | Source::Variable
             | Source::Joining
             | Source::LastGood
@@ -212,17 +208,6 @@ impl Deployment {
                     helm_options(name, variable, unquoted)
                 )
             }
-        }
-    }
-
-    /// Returns what the operator writes to give the agent a value explicitly.
-    pub(crate) fn spell(self, option: OptionSpec, value: &str) -> String {
-        let name = option.name;
-        let Some(variable) = option.variable else { return option_text(name, value) };
-        match self {
-            Self::Manual => option_text(name, value),
-            Self::Helm => format!("`{}`", helm_options(name, variable, value)),
-            Self::InactiveUnit | Self::Unit | Self::Manifest(_) => format!("`{variable}={value}`"),
         }
     }
 }

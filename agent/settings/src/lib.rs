@@ -3,8 +3,8 @@
 //! ```text
 //!   options, variables ─┐
 //!   join token ─────────┼─> Sources ── resolve ──> Resolved ─┬─> Settings, for the agent's parts
-//!   member list ────────┘                 ^                  ├─> decisions, for `weave settings`
-//!                                       table                └─> warnings, with advice
+//!   member list ────────┤                 ^                  ├─> decisions, for `weave settings`
+//!   earlier start ──────┘               table                └─> warnings, with advice
 //! ```
 //! A setting with only an option is a field of a group in [`Settings`]. Any other is a row of the [`table`].
 //!

@@ -1,6 +1,7 @@
 //! Decides each setting from its [`Sources`]. It reads no file, and nothing changes the result afterwards.
 
 mod for_mesh;
+mod saved;
 #[cfg(test)]
 pub(crate) mod tests;
 
@@ -10,7 +11,7 @@ use weave_paths::Method;
 
 use crate::conflict::Conflict;
 use crate::sources::{Decision, MeshValues, Source, SourcedValue, Sources};
-use crate::table::{ENCRYPT, NO_GATEWAY, OUTSIDE_CLUSTER, POLICY_DIR, Setting, Sharing, Values};
+use crate::table::{ENCRYPT, NO_FASTDP, NO_GATEWAY, OUTSIDE_CLUSTER, POLICY_DIR, Setting, Sharing, Values};
 use crate::values::{SWITCH_OFF, SWITCH_ON, ValueError};
 use crate::{OptionSpec, Settings, token_options};
 
@@ -36,6 +37,8 @@ pub enum ResolveError {
     TokenValue { name: String, error: ValueError },
     #[error("{conflict} (the join token sets {options}; an option of this node takes precedence)")]
     TokenConflict { conflict: Conflict, options: String },
+    #[error("{reason} (an earlier start had {option}, which stays in force; to end it, {remedy})")]
+    Saved { reason: String, option: String, remedy: String },
 }
 
 /// Why the node cannot have one value of its mesh.
@@ -54,7 +57,8 @@ enum SharedValueError {
 /// Returns the settings. A value of the mesh that contradicts the others is left out.
 ///
 /// # Errors
-/// Returns an error if the token has an invalid value, or one that contradicts the node's own options.
+/// Returns an error if a value of the token or of an earlier start is invalid, or contradicts the node's own
+/// options.
 pub fn resolve(sources: &Sources) -> Result<Resolved, ResolveError> {
     let own = &sources.own.settings;
     let mut resolved =
@@ -69,6 +73,10 @@ pub fn resolve(sources: &Sources) -> Result<Resolved, ResolveError> {
         let source = resolved.decision_entry(OptionSpec::NO_POLICIES).chosen.source;
         resolved.decision_entry(POLICY_DIR.spec()).add(POLICY_DIR.default, source);
     }
+    // Likewise, a list of transports is an explicit way to choose `--no-fastdp`.
+    if sources.own.is_explicit(OptionSpec::METHODS.name) && !sources.own.is_explicit(NO_FASTDP.name) {
+        resolved.offer(&NO_FASTDP, &(!own.tunnels.allows(Method::FastDp)).to_string(), Source::Option)?;
+    }
     if own.is_named_as_gateway() {
         resolved.offer(&NO_GATEWAY, SWITCH_OFF, Source::Option)?;
     }
@@ -80,6 +88,8 @@ pub fn resolve(sources: &Sources) -> Result<Resolved, ResolveError> {
     if let Some(mesh) = &sources.mesh {
         resolved.add_mesh(mesh);
     }
+    resolved.add_saved(&sources.saved)?;
+    resolved.settings.has_mesh_policies = resolved.chosen(&POLICY_DIR).value == MESH_POLICIES;
     Ok(resolved)
 }
 
@@ -122,7 +132,6 @@ impl Resolved {
         self.settings.is_locked = mesh.source != Source::UnlockedMesh;
         if mesh.has_policies {
             self.decision_entry(POLICY_DIR.spec()).add(MESH_POLICIES, mesh.source);
-            self.settings.has_mesh_policies = self.chosen(&POLICY_DIR).source == mesh.source;
         }
 
         let refusals = self.add_shared_values(&mesh.values, mesh.source);

@@ -45,7 +45,7 @@ pub struct DnsSettings {
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Network policies, without Kubernetes")]
 pub struct PolicySettings {
-    /// Confirm that this node enforces no policies, although an earlier start had --policy-dir
+    /// Enforce no policies on this node, although its peers have some, or an earlier start had --policy-dir
     #[arg(long, env = "WEAVE_NO_POLICIES", action = ArgAction::SetTrue, value_parser = parse_switch)]
     pub no_policies: bool,
 

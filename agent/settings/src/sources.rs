@@ -40,6 +40,8 @@ pub enum Source {
     Token,
     /// The member list after `weave unlock`.
     UnlockedMesh,
+    /// An earlier start, for the settings that [are kept](Setting::is_kept).
+    Saved,
     Variable,
     Option,
     /// What an invited node assumes until it has the member list.
@@ -50,7 +52,7 @@ pub enum Source {
     Mesh,
     /// `--password`, which turns encryption on.
     Password,
-    /// A Kubernetes cluster: its pod CIDR, or its mesh, which the node has joined from outside.
+    /// A Kubernetes cluster: its pod CIDR, the encryption of its other Nodes, or its mesh, which the node has joined from outside.
     Cluster,
 }
 
@@ -69,6 +71,7 @@ impl Source {
             Self::Default => "the default",
             Self::Token => "the join token",
             Self::UnlockedMesh => "the formerly locked mesh",
+            Self::Saved => "an earlier start",
             Self::Variable => "the variable",
             Self::Option => "the option",
             Self::Joining => "the invitation",
@@ -197,6 +200,8 @@ fn is_gateway(shared: &Values, member: PeerName) -> bool {
 pub struct Sources {
     pub own: Invocation,
     pub token: Values,
+    /// The values that the last start has saved.
+    pub saved: Values,
     /// Whether the node has joined the mesh of a cluster from outside.
     pub is_outside: bool,
     /// `None` if the mesh was never locked.

@@ -2,8 +2,9 @@
 //!
 //! A row declares the option, its field in [`NetworkSettings`], and its [`Setting`]. Tokens, `weave set`,
 //! `weave settings`, the comparison of peers, the warnings and the manual's reference all follow from the rows.
-//! The rows without an option are in `member_lists`.
+//! The rows without an option are in `member_lists`, and those for options of other groups in `kept_options`.
 
+mod kept_options;
 mod member_lists;
 mod setting;
 
@@ -23,6 +24,7 @@ use crate::values::{
 };
 use crate::{DEFAULT_RANGE, Encrypt, Mtu};
 
+pub(crate) use self::kept_options::{ACCELERATE, FORWARD_ACCEPT, NO_FASTDP};
 pub use self::member_lists::{FLOW_READERS, GATEWAYS, OFTEN_OFF, TEMPORARY};
 pub use self::setting::{Comparison, DefaultRule, Setting, Sharing};
 
@@ -64,7 +66,7 @@ macro_rules! table {
             })
         };)+
 
-        pub static TABLE: &[Setting] = &[$($row,)+ SECOND_NAMES, OUTSIDE_CLUSTER, GATEWAYS, FLOW_READERS, OFTEN_OFF, TEMPORARY];
+        pub static TABLE: &[Setting] = &[$($row,)+ NO_FASTDP, FORWARD_ACCEPT, ACCELERATE, SECOND_NAMES, OUTSIDE_CLUSTER, GATEWAYS, FLOW_READERS, OFTEN_OFF, TEMPORARY];
     };
 }
 
@@ -81,6 +83,7 @@ table! {
         sharing: Sharing::Restart,
         protection: Some(SWITCH_ON),
         loss: Some("packets of containers can travel unencrypted and be forged"),
+        is_kept: true,
     }
 
     /// Do not encrypt packets to peers in these networks: CIDR,… or off
@@ -137,6 +140,7 @@ table! {
           default_missing_value = SWITCH_ON, value_parser = parse_lenient_switch)]
     no_shortcut: bool => NO_SHORTCUT("no-shortcut", "WEAVE_NO_SHORTCUT", SWITCH_OFF) {
         sharing: Sharing::Restart,
+        is_kept: true,
     }
 
     /// The pod CIDR. All peers need the same
@@ -163,7 +167,7 @@ table! {
             placeholder: "PREFIX",
         }),
         sharing: Sharing::Restart,
-        loss: Some("containers cannot use their IPv6 addresses"),
+        is_kept: true,
         after_change: Some(
             "running containers have no working IPv6 address now: create those that need one again, and Docker's network too"
         ),
@@ -193,7 +197,7 @@ table! {
     #[arg(value_name = "PORT")]
     tcp_port: OrOff<NonZeroU16> => TCP_PORT("tcp-port", "WEAVE_TCP_PORT", OFF) {
         chart_key: Some("tcpPort"),
-        loss: Some("nodes without UDP cannot connect"),
+        is_kept: true,
     }
 
     /// Enforce the network policies in this directory, without Kubernetes
@@ -211,6 +215,7 @@ table! {
         }),
         sharing: Sharing::Policies,
         loss: Some("no network policy protects the node's containers"),
+        is_kept: true,
     }
 }
 

@@ -32,7 +32,8 @@ pub struct TunnelSettings {
     pub methods: Vec<List<Method>>,
 
     /// Do not use fastdp, the kernel's VXLAN
-    #[arg(long, env = "WEAVE_NO_FASTDP", action = ArgAction::SetTrue, value_parser = parse_lenient_switch)]
+    #[arg(long, value_name = "SWITCH", env = "WEAVE_NO_FASTDP", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
+          default_value = "false", default_missing_value = "true", value_parser = parse_lenient_switch)]
     pub no_fastdp: bool,
 }
 

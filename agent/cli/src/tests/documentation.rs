@@ -113,7 +113,7 @@ fn documentation_lists_all_options_and_variables() {
 }
 
 fn rules_of_settings() -> String {
-    let mut out = "| setting | all nodes must agree | in a locked mesh | protecting value | if a node loses it |\n|---|---|---|---|---|\n".to_owned();
+    let mut out = "| setting | all nodes must agree | in a locked mesh | protecting value | kept if forgotten |\n|---|---|---|---|---|\n".to_owned();
     for setting in TABLE {
         let agreement = if setting.must_agree { "yes" } else { "" };
         let sharing = match setting.sharing {
@@ -124,8 +124,8 @@ fn rules_of_settings() -> String {
             Sharing::Policies => "`weave policy apply`".to_owned(),
         };
         let protection = setting.protection.map(|value| format!("`{value}`")).unwrap_or_default();
-        let loss = setting.loss.unwrap_or_default();
-        out += &format!("| `{}` | {agreement} | {sharing} | {protection} | {loss} |\n", setting.name);
+        let kept = if setting.is_kept { "yes" } else { "" };
+        out += &format!("| `{}` | {agreement} | {sharing} | {protection} | {kept} |\n", setting.name);
     }
     out
 }

@@ -3,7 +3,7 @@
 use clap::Arg;
 
 use super::*;
-use crate::values::has_type;
+use crate::values::is_switch;
 
 /// Launches an agent with this file, and with the variables that systemd takes from it. Returns its settings and its warnings.
 fn launched_by_systemd(file: &str) -> (String, String) {
@@ -24,7 +24,7 @@ fn launched_by_systemd(file: &str) -> (String, String) {
 /// Returns a valid value that is not the default.
 fn other_value(option: &Arg) -> String {
     let is_default = |value: &str| option.get_default_values().iter().any(|default| default == value);
-    if has_type::<bool>(option) {
+    if is_switch(option) {
         return (!is_default("true")).to_string();
     }
     if let Some(choice) = option.get_possible_values().iter().find(|it| !is_default(it.get_name())) {

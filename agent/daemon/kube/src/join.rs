@@ -63,6 +63,8 @@ pub struct JoinResult {
     pub secret_file: Option<PathBuf>,
     /// True if no Node names this peer. The others may have removed it while it was away.
     pub is_unregistered: bool,
+    /// True if this agent is new, and a member of the mesh encrypts all packets.
+    pub joins_encrypted_mesh: bool,
 }
 
 impl Cluster {
@@ -172,7 +174,16 @@ impl Joiner<'_> {
         }
 
         let targets = self.cluster.targets(&nodes).into_iter().collect();
-        Ok(JoinResult { pod_cidr, founding, targets, secret_file, is_unregistered: false })
+        let universe = founding.as_ref().map(|founding| weave_ipam::universe_id(range, founding));
+        let joins_encrypted_mesh = !has_ring && nodes::any_encrypts(&nodes, universe);
+        Ok(JoinResult {
+            pod_cidr,
+            founding,
+            targets,
+            secret_file,
+            is_unregistered: false,
+            joins_encrypted_mesh,
+        })
     }
 
     /// Takes the steps of an agent that has a ring and a secret.
@@ -238,7 +249,8 @@ impl Joiner<'_> {
         // The annotation of the universe may be from a former peer of this Node. Without a ring, this peer
         // removes it.
         let universe = if *has_ring { found.universe.as_deref() } else { None };
-        let registration = Registration { key: *key, universe, overlay: found.overlay };
+        let registration =
+            Registration { key: *key, universe, overlay: found.overlay, encrypts: found.encrypts };
         let Some(patch) = registration.patch_for(found) else { return Ok(()) };
         self.cluster.patch_node(&patch).await?;
         tracing::info!(node = own, peer = %name, "registered this peer at its Node");

@@ -128,6 +128,8 @@ pub struct Cluster {
     key: PeerKey,
     range: Cidr,
     ipv6_prefix: Option<Ipv6Prefix>,
+    /// Whether the agent encrypts all packets.
+    encrypts: bool,
     init: IpallocInit,
     /// Whether the store contains a ring.
     has_ring: bool,
@@ -191,6 +193,7 @@ impl Cluster {
             key: loaded.identity.key(),
             range: network.range,
             ipv6_prefix: network.ipv6_prefix,
+            encrypts: network.encrypt.is_always(),
             init: init.clone(),
             has_ring: loaded.founding().is_some(),
             follows_ready_agent: false,
@@ -210,6 +213,11 @@ impl Cluster {
     #[must_use]
     pub fn after_ready_agent(self, follows_ready_agent: bool) -> Self {
         Self { follows_ready_agent, ..self }
+    }
+
+    /// Notes that the agent has taken over the encryption of its mesh.
+    pub const fn start_encrypting(&mut self) {
+        self.encrypts = true;
     }
 
     /// Returns whether the store had a ring at the start, so that an agent has run in the cluster before.

@@ -32,6 +32,8 @@ pub(super) const PEER: &str = "weave-net/peer";
 pub(super) const KEY: &str = "weave-net/key";
 /// Annotation with the universe of a Node's peer.
 pub(super) const UNIVERSE: &str = "weave-net/universe";
+/// Annotation of a Node whose agent encrypts all packets. Its value is `true`.
+pub(super) const ENCRYPT: &str = "weave-net/encrypt";
 
 /// The parts of a Node that the agent uses. A whole Node has about 16 kB.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -44,6 +46,7 @@ pub(super) struct Node {
     pub(super) universe: Option<String>,
     /// The Node's address in the pod network.
     pub(super) overlay: Option<IpAddr>,
+    pub(super) encrypts: bool,
     pub(super) kubelet: KubeletState,
     pub(super) network: NetworkState,
     /// The kubelet reports that the container runtime has no usable network configuration.
@@ -135,6 +138,7 @@ impl From<v1::Node> for Node {
             key: annotations.get(KEY).and_then(|text| parse_key(text)),
             universe: annotations.remove(UNIVERSE),
             overlay: annotations.get(OVERLAY).and_then(|address| address.parse().ok()),
+            encrypts: annotations.contains_key(ENCRYPT),
             kubelet,
             network,
             // The kubelet gives this reason of the runtime only as a part of its message.
@@ -210,6 +214,12 @@ pub(super) fn in_mesh(nodes: &Nodes, universe: Option<UniverseId>) -> Registered
         }
     }
     members
+}
+
+/// Returns whether a member of the mesh encrypts all packets. Without `universe`, every Node counts.
+pub(super) fn any_encrypts(nodes: &Nodes, universe: Option<UniverseId>) -> bool {
+    let universe = universe.map(universe_name);
+    nodes.values().any(|node| node.encrypts && (universe.is_none() || node.universe == universe))
 }
 
 /// Returns the annotation for a universe.

@@ -11,12 +11,12 @@ use weave_state_files::identity::name_of;
 
 use super::api::ApiBackoff;
 use super::context::AgentContext;
-use super::nodes::{self, KEY, Node, PEER, UNIVERSE};
+use super::nodes::{self, ENCRYPT, KEY, Node, PEER, UNIVERSE};
 use super::{Cluster, PATCH_INTERVAL};
 
 impl Cluster {
-    /// Keeps the annotations of this Node correct: the peer, its key, its universe if it is a member, and its
-    /// address in the pod network.
+    /// Keeps the annotations of this Node correct: the peer, its key, its universe if it is a member, its
+    /// address in the pod network, and whether it encrypts.
     pub(super) async fn sync_registration(&self, context: &AgentContext) {
         // This comes before any write. Otherwise the check would find the agent's own annotations, and always
         // pass.
@@ -33,7 +33,7 @@ impl Cluster {
             let patch = self.own_node(&cache.borrow_and_update()).and_then(|node| {
                 // Until the agent has its address, that of its last run stays.
                 let overlay = known.address.or(node.overlay);
-                Registration { key: self.key, universe, overlay }.patch_for(node)
+                Registration { key: self.key, universe, overlay, encrypts: self.encrypts }.patch_for(node)
             });
             if let Some(patch) = patch {
                 if let Err(error) = self.patch_node(&patch).await {
@@ -62,22 +62,27 @@ pub(super) struct Registration<'a> {
     pub(super) universe: Option<&'a str>,
     /// The Node's address in the pod network.
     pub(super) overlay: Option<IpAddr>,
+    pub(super) encrypts: bool,
 }
 
 impl Registration<'_> {
     /// Returns the patch that gives a Node these annotations. `None` if it has them.
     pub(super) fn patch_for(&self, node: &Node) -> Option<Value> {
-        let Self { key, universe, overlay } = *self;
+        let Self { key, universe, overlay, encrypts } = *self;
         let name = name_of(&key);
         let is_correct = node.peer == Some(name)
             && node.key == Some(key)
             && node.universe.as_deref() == universe
-            && node.overlay == overlay;
+            && node.overlay == overlay
+            && node.encrypts == encrypts;
         if is_correct {
             return None;
         }
 
-        let annotations = json!({ PEER: name.to_string(), KEY: nodes::key_text(key), UNIVERSE: universe, OVERLAY: overlay });
+        let annotations = json!({
+            PEER: name.to_string(), KEY: nodes::key_text(key), UNIVERSE: universe, OVERLAY: overlay,
+            ENCRYPT: encrypts.then_some("true"),
+        });
         Some(json!({ "metadata": { "annotations": annotations } }))
     }
 }
@@ -104,7 +109,7 @@ mod tests {
     #[test]
     fn registration_is_written_until_correct_and_removes_a_former_universe() {
         let key = PeerKey([0x0a; 32]);
-        let mut desired = Registration { key, universe: None, overlay: None };
+        let mut desired = Registration { key, universe: None, overlay: None, encrypts: false };
         let mut found = Node::default();
         let patch = desired.patch_for(&found).unwrap();
         assert_eq!(patch["metadata"]["annotations"][PEER], name_of(&key).to_string());

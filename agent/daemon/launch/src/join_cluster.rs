@@ -17,7 +17,8 @@ use weave_os::task;
 use weave_proto::peer::ipam::Founding;
 use weave_reporting::notes::ProblemKind;
 use weave_settings::IpallocInit;
-use weave_settings::sources::Invocation;
+use weave_settings::sources::{Invocation, Source};
+use weave_settings::table::ENCRYPT;
 use weave_status::StatusSnapshot;
 use weave_status::problems::Problem;
 use weave_store::Loaded;
@@ -69,7 +70,8 @@ pub(super) async fn join(
         result = cluster.join(choice, settings.names, show_waiting) => result,
         () = control.serve(status, NotJoined) => bail!("the operators' socket has ended"),
     };
-    let JoinResult { pod_cidr, founding, targets, secret_file, is_unregistered } = result;
+    let JoinResult { pod_cidr, founding, targets, secret_file, is_unregistered, joins_encrypted_mesh } =
+        result;
 
     let range = pod_cidr.unwrap_or(settings.network.range);
     // The store may be from a former cluster with another range. A new peer has a new store.
@@ -84,6 +86,14 @@ pub(super) async fn join(
         let mut own = plan.start.sources.own.clone();
         own.use_cluster_range(range);
         *plan = StartPlan::new(own, loaded, Restart::of_this_run())?;
+    }
+    // The option may have been dropped from the DaemonSet. The other Nodes keep it, and a new one has no earlier
+    // start. Without this, encryption would end as Nodes are replaced.
+    if joins_encrypted_mesh && plan.start.resolved.chosen(&ENCRYPT).source == Source::Default {
+        let mut own = plan.start.sources.own.clone();
+        own.use_cluster_encryption();
+        *plan = StartPlan::new(own, loaded, Restart::of_this_run())?;
+        cluster.start_encrypting();
     }
     trust_cluster(plan, loaded, targets, secret_file);
 

@@ -67,7 +67,7 @@ impl StartPlan {
 
         let has_pods_of_other_peer = lost_pods::replaced_peer(loaded)?.is_some();
         let trust = trust::plan(settings, loaded, has_pods_of_other_peer)?;
-        let published = PublishedSettings::open(&start.resolved, loaded);
+        let published = PublishedSettings::open(&start.resolved);
         Ok(Self { start, published, membership, trust, folder })
     }
 
@@ -170,10 +170,10 @@ pub(crate) fn machine(settings: &Settings) -> Machine {
 /// # Errors
 /// Returns the reason why the agent would not start, or could not encrypt.
 pub fn check(own: Invocation) -> Result<Vec<String>> {
-    let StartPlan { start, mut published, trust, .. } = StartPlan::rehearse(own)?;
+    let StartPlan { start, published, trust, .. } = StartPlan::rehearse(own)?;
     check_tunnels(&start.resolved.settings)?;
 
-    let mut warnings = published.update(&start.resolved);
+    let mut warnings = published.warnings(&start.resolved);
     warnings.extend(derived::hidden_peer_warning(&start.resolved.settings, &trust.targets));
     warnings.extend(other_secret_warning(&start.resolved.settings, &trust));
     if let Err(error) = check_resolv_conf(&start.resolved.settings) {

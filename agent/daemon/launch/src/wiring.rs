@@ -132,6 +132,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     }
 
     let notes = Notes::default();
+    published.log_saved_values();
     published.publish(&start.resolved, &notes);
     identity::prepare_router(&mut router, settings, static_status.tcp_port, &notes);
 
@@ -143,7 +144,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     }
 
     let credentials = Credentials { identity, secrets, secret_file: trust.secret_file };
-    let inviter = wiring.inviter(settings, &credentials, published.expects_encryption());
+    let inviter = wiring.inviter(settings, &credentials);
     let members = wiring.member_commands(settings, &credentials.identity, &inviter, &store);
     wiring.spawn_membership(&members, prepared.must_join);
     let peers =
@@ -167,7 +168,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     if settings.kubernetes.kubernetes {
         wiring.serve_pods(settings, &traffic)?;
     } else {
-        // The port has opened, so later starts warn if its option is missing.
+        // The port has opened, so later starts keep it.
         if wiring.tcp_port.is_some() {
             published.confirm_tcp_port(&start.resolved, &wiring.notes);
         }
@@ -373,13 +374,12 @@ impl Wiring {
         }
     }
 
-    fn inviter(&self, settings: &Settings, credentials: &Credentials, encrypts: bool) -> Inviter {
+    fn inviter(&self, settings: &Settings, credentials: &Credentials) -> Inviter {
         Inviter {
             names: settings.names,
             host: settings.mesh.host,
             port: settings.mesh.port.get(),
             is_cluster: settings.kubernetes.kubernetes || settings.kubernetes.is_outside(),
-            encrypts,
             settings: self.settings.clone(),
             secrets: credentials.secrets.clone(),
             secret_file: credentials.secret_file.clone(),

@@ -17,11 +17,6 @@ pub fn has_unit_below(root: &Path) -> bool {
     units.find(|unit| unit.exists()).is_some_and(|unit| unit.is_file())
 }
 
-/// Returns whether the unit cannot read a path because of `ProtectHome` or `PrivateTmp`.
-pub(crate) fn is_hidden_from_unit(path: &str) -> bool {
-    ["/root", "/home", "/tmp", "/var/tmp"].iter().any(|folder| Path::new(path).starts_with(folder))
-}
-
 /// Returns whether systemd runs the agent. It keeps this link while the unit is active.
 pub(super) fn is_unit_active() -> bool {
     Path::new("/run/systemd/units/invocation:weave.service").is_symlink()

@@ -9,7 +9,6 @@ use crate::advice::{DaemonSet, Deployment};
 use crate::sources::{Invocation, options_of_member};
 use crate::table::{MTU, MULTICAST, TABLE};
 use crate::token_options;
-use crate::warnings::{ExpectedValue, ExpectedValues};
 
 fn values(words: &str) -> Values {
     let pairs = words.split(' ').filter_map(|word| word.split_once('='));
@@ -17,7 +16,8 @@ fn values(words: &str) -> Values {
 }
 
 fn sources(options: &[&str]) -> Sources {
-    Sources { own: Invocation::parse(options).unwrap(), token: Values::new(), is_outside: false, mesh: None }
+    let own = Invocation::parse(options).unwrap();
+    Sources { own, token: Values::new(), saved: Values::new(), is_outside: false, mesh: None }
 }
 
 pub(crate) fn resolved(options: &[&str], mesh: Option<(Source, &str)>) -> Resolved {
@@ -81,35 +81,57 @@ fn released_options_of_tokens_are_all_inherited() {
     }
 }
 
+/// Returns the settings of the last of these starts.
+fn after_starts(starts: &[&[&str]]) -> Result<Resolved, ResolveError> {
+    let mut last = resolved(&[], None);
+    for options in starts {
+        last = resolve(&Sources { saved: last.values_to_save(), ..sources(options) })?;
+    }
+    Ok(last)
+}
+
 #[test]
-fn plain_start_misses_each_option_that_a_release_has_saved() {
+fn plain_start_keeps_each_option_that_a_release_has_saved() {
     for text in stored_texts(EXPECTED_OPTIONS.name) {
-        let mut expected: ExpectedValues = serde_json::from_str(&text).unwrap();
-        let warnings = resolved(&[], None).track_losses(&mut expected, Deployment::Manual);
-        assert_eq!(warnings.len(), expected.len(), "{text}: {warnings:#?}");
-        assert_eq!(serde_json::to_string(&expected).unwrap(), text);
+        let saved: Values = serde_json::from_str(&text).unwrap();
+        let found = resolve(&Sources { saved: saved.clone(), ..sources(&[]) }).unwrap();
+        for (name, value) in saved {
+            assert_eq!(Setting::named(&name).unwrap().read(&found.settings), Some(value), "{text}");
+        }
     }
 }
 
 #[test]
-fn expected_values_are_saved_as_plain_strings() {
-    let text = r#"["guessed","FOLDER","443"]"#;
-    let expected =
-        [ExpectedValue::ProbablyOn, ExpectedValue::UnknownFolder, ExpectedValue::Known("443".to_owned())];
-    assert_eq!(serde_json::to_string(&expected).unwrap(), text);
-    assert_eq!(serde_json::from_str::<Vec<ExpectedValue>>(text).unwrap(), expected);
+fn cluster_keeps_only_its_protections() {
+    let first = ["--kubernetes", "--password=p", "--tcp-port=443", "--forward-accept=never"];
+    let found = after_starts(&[&first, &["--kubernetes"]]).unwrap();
+    assert_eq!(found.values_to_save(), values("encrypt=true forward-accept=never"));
+    let lines = found.describe_saved(Deployment::Helm);
+    assert!(lines[0].contains("--set encryption.enabled=false,env.WEAVE_ENCRYPT=auto"), "{lines:?}");
 }
 
 #[test]
-fn cluster_misses_only_its_protections() {
-    let mut expected = ExpectedValues::new();
-    resolved(&["--kubernetes", "--encrypt", "--tcp-port=443"], None)
-        .track_losses(&mut expected, Deployment::Helm);
-    let warnings = resolved(&["--kubernetes"], None).track_losses(&mut expected, Deployment::Helm);
-    assert!(
-        matches!(&warnings[..], [only] if only.contains("--set encryption.enabled=true")),
-        "{warnings:?}"
-    );
+fn transports_without_vxlan_are_kept_until_others_are_chosen() {
+    let has_vxlan = |starts| after_starts(starts).unwrap().settings.tunnels.allows(Method::FastDp);
+    assert!(!has_vxlan(&[&["--methods=sleeve"], &[], &[]]));
+    assert!(has_vxlan(&[&["--methods=sleeve"], &["--no-fastdp=false"], &[]]));
+    assert!(has_vxlan(&[&["--no-fastdp"], &["--methods=fastdp"], &[]]));
+}
+
+#[test]
+fn no_policies_is_kept_until_the_node_gets_policies() {
+    let has_none = |starts| after_starts(starts).unwrap().settings.policies.no_policies;
+    assert!(has_none(&[&["--policy-dir=/p"], &["--no-policies"], &[], &[]]));
+    assert!(!has_none(&[&["--no-policies"], &["--policy-dir=/p"], &[]]));
+}
+
+#[test]
+fn option_that_would_end_saved_encryption_is_refused() {
+    for option in ["--methods=fastdp", "--open-to-anyone"] {
+        let refusal = after_starts(&[&["--encrypt"], &[option]]).unwrap_err().to_string();
+        assert!(refusal.contains("`--encrypt=auto`"), "{refusal}");
+        after_starts(&[&["--encrypt"], &[option, "--encrypt=auto"]]).unwrap();
+    }
 }
 
 #[test]

@@ -8,8 +8,9 @@ use clap::{Arg, ArgMatches, Command};
 use weave_proto::Cidr;
 
 use super::{Decision, SECRETS, Source, option_marker};
-use crate::Settings;
-use crate::table::{RANGE, Setting};
+use crate::table::{ENCRYPT, RANGE, Setting};
+use crate::values::SWITCH_ON;
+use crate::{Encrypt, Settings};
 
 /// The options that choose what `weave launch` does, and are no settings of the agent.
 const ACTIONS: [&str; 2] = ["help", "check"];
@@ -51,6 +52,14 @@ impl Invocation {
         {
             self.settings.network.range = range;
             decision.add(&range.to_string(), Source::Cluster);
+        }
+    }
+
+    /// Switches encryption on, because the other Nodes of the cluster have it.
+    pub fn use_cluster_encryption(&mut self) {
+        if let Some(decision) = self.options.get_mut(ENCRYPT.name) {
+            self.settings.network.encrypt = Encrypt::Always;
+            decision.add(SWITCH_ON, Source::Cluster);
         }
     }
 

@@ -33,8 +33,10 @@ pub struct Setting {
     pub marks_members: bool,
     /// The value that protects containers. A new locked mesh has it.
     pub protection: Option<&'static str>,
-    /// What happens on a node that loses its value, and so has the default. The agent then warns.
+    /// What happens on a node whose protection ends. `weave set` and `weave unlock` say that first.
     pub loss: Option<&'static str>,
+    /// Whether the value stays in force after a start without the option.
+    pub is_kept: bool,
     /// What the operator may not expect of `weave set`.
     pub after_change: Option<&'static str>,
     /// The problems of a node that leave the mesh's value without its effect.
@@ -80,6 +82,7 @@ impl Setting {
             marks_members: false,
             protection: None,
             loss: None,
+            is_kept: false,
             after_change: None,
             obstacle: None,
             other_command: None,

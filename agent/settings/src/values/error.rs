@@ -21,6 +21,8 @@ pub enum ValueError {
     Switch,
     #[error("write true, false or auto")]
     Encrypt,
+    #[error("write auto or never")]
+    AutoOrNever,
     #[error("write a number from {} to {}, or 0 to derive it", Mtu::MIN, Mtu::MAX_JUMBO)]
     Mtu,
     #[error("write a number of connections, or 0 for no limit")]

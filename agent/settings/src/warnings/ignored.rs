@@ -116,9 +116,12 @@ impl Overruled<'_> {
             Source::LastGood | Source::Mesh | Source::Password | Source::Cluster => true,
             // Manifests and packages set variables to defaults and paths, which an option is meant to replace.
             Source::Option => Setting::named(option).is_some_and(|setting| lost.value != setting.default),
-            Source::Default | Source::Token | Source::UnlockedMesh | Source::Variable | Source::Joining => {
-                false
-            }
+            Source::Default
+            | Source::Token
+            | Source::UnlockedMesh
+            | Source::Saved
+            | Source::Variable
+            | Source::Joining => false,
         };
         is_surprising && lost.source.is_explicit() && lost.value != decision.chosen.value
     }

@@ -270,6 +270,42 @@ fn only_agents_without_a_ring_wait_for_the_api_server() {
     });
 }
 
+/// Argo CD removes a variable without the chart's check.
+#[test]
+#[ignore = "needs Kubernetes: make k8s-test"]
+fn encryption_outlasts_its_variable_on_old_and_new_nodes() {
+    run_in_lab(|lab| {
+        let cluster = Agents::start(lab, &["old", "new"])?;
+        let start = |index: usize, flags: &[&str], encrypts: bool| {
+            let host = &cluster.hosts[index];
+            if host.is_running()? {
+                host.stop_agent()?;
+            }
+            host.launch(&cluster.options(index)?.flags(flags))?;
+            host.wait_ready()?;
+            let settings: Value = host.weave(&["settings", "--json"])?.parse()?;
+            ensure!(
+                (settings["encrypt"]["value"] == "true") == encrypts,
+                "{flags:?}: {}",
+                settings["encrypt"]
+            );
+            eventually("the Node shows the setting", || {
+                ensure!(cluster.annotation(host.name(), "weave-net/encrypt")?.is_some() == encrypts);
+                ensure!(cluster.annotation(host.name(), "weave-net/universe")?.is_some());
+                Ok(())
+            })
+        };
+        cluster.create_node(0)?;
+        start(0, &["--encrypt"], true)?;
+        start(0, &[], true)?;
+        cluster.create_node(1)?;
+        start(1, &[], true)?;
+        start(0, &["--encrypt=auto"], false)?;
+        start(1, &[], true)?;
+        start(0, &[], false)
+    });
+}
+
 #[test]
 #[ignore = "needs Kubernetes: make k8s-test"]
 fn recreated_objects_are_filled_again_and_a_new_secret_is_copied() {

@@ -1,14 +1,16 @@
 //! Pastes an agent's advice for Helm into a shell, and checks the variables that the chart then renders.
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::{Value, json};
 use weave_k8s::programs::{in_repository, program};
 use weave_netns::{AgentOptions, command, run_in_lab};
 
 /// Values for the options that have a key in the chart, and whether the chart passes each on. It leaves out some defaults.
-const SAMPLES: [(&str, &str, bool); 12] = [
+const SAMPLES: [(&str, &str, bool); 14] = [
     ("encrypt", "true", true),
-    ("encrypt", "false", false),
+    ("encrypt", "false", true),
+    ("encrypt", "auto", true),
+    ("gateway-nodes", "edge-1,edge-2", true),
     ("multicast", "true", true),
     ("multicast", "false", false),
     ("flow-log", "true", false),
@@ -83,13 +85,11 @@ fn each_advice_for_helm_gives_the_agent_its_value() {
             }
         }
 
-        let warnings = host.status(&[])?["warnings"].to_string();
-        let choices = helm_options(&warnings);
-        ensure!(choices.len() == 2, "the lost encryption needs a remedy and a confirmation: {warnings}");
-        for earlier in [json!({"encryption": {"enabled": true}}), json!({"env": {"WEAVE_ENCRYPT": false}})] {
-            for (options, value) in choices.iter().zip(["true", "false"]) {
-                check_variable(&render(&earlier, options)?, "WEAVE_ENCRYPT", Some(value))?;
-            }
+        let log = host.log();
+        let kept = log.lines().find(|line| line.contains("keeping --encrypt")).context(log.clone())?;
+        let [options] = helm_options(kept)[..] else { bail!("no way to end the encryption: {kept}") };
+        for earlier in [json!({"encryption": {"enabled": true}}), json!({"env": {"WEAVE_ENCRYPT": true}})] {
+            check_variable(&render(&earlier, options)?, "WEAVE_ENCRYPT", Some("auto"))?;
         }
         Ok(())
     });

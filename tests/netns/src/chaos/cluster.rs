@@ -151,7 +151,7 @@ impl<'a> Cluster<'a> {
         let node = Node { host, disk, pods: Vec::new(), terminating: Vec::new() };
         let mut options = AgentOptions::default().secret(SECRET);
         options.flags = self.api.add_node(&node.host)?;
-        options.flags.extend(node.is_encrypting().then(|| "--encrypt".to_owned()));
+        options.flags.push(format!("--encrypt={}", node.is_encrypting()));
         node.host.launch(&options)?;
         Ok(node)
     }

@@ -234,13 +234,13 @@ fn prefix_is_added_changed_and_removed_node_by_node() {
         ensure!(a.weave(&["status"])?.contains(&format!("IPv6Range: {RANGE}")));
         ensure!(a.weave(&["token"])?.contains(" --ipv6-prefix fd00:6::/96 "));
 
-        restart(a, &options(b))?;
+        restart(a, &options(b).flag("--ipv6-prefix=off"))?;
         new.call(a, "CHECK")?;
         Probe::ping(new.ns(), twin(far.address())).ensure_blocked().context("without the option")?;
         new.detach(a)?;
         probe::reach(far.ns(), old.service(), "old")?;
         restart(b, &options(a).flag("--ipv6-prefix=off"))?;
-        wait_warning(a, &["this start lacks --ipv6-prefix", "--ipv6-prefix=off"])?;
+        wait_warning(a, &[])?;
         wait_warning(b, &[])?;
         eventually("nothing of IPv6 is left", || {
             let now = objects()?;

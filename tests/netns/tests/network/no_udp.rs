@@ -130,7 +130,7 @@ fn wrong_password_and_taken_port_are_named_and_tcp_needs_no_proxy() {
         node.stop_agent()?;
         node.launch(&AgentOptions::joining(&hub.token()?).flag(&format!("--https-proxy={}", proxy.url())))?;
         node.wait_ready()?;
-        ensure!(!node.log().contains("lacks --tcp-port"), "a port that was never open counts as lost");
+        ensure!(!node.log().contains("keeping --tcp-port"), "a port that was never open is kept");
         node.stop_agent()?;
         node.launch(&options.flag("--no-proxy=172.30.0.0/24"))?;
         let pair = Pair::from_hosts(vec![node, hub])?;
@@ -141,11 +141,7 @@ fn wrong_password_and_taken_port_are_named_and_tcp_needs_no_proxy() {
         let hub = &pair.hosts[1];
         hub.stop_agent()?;
         hub.launch(&AgentOptions::secured().flag("--encrypt"))?;
-        eventually("the hub warns of its lost port", || {
-            let log = hub.log();
-            ensure!(log.contains("lacks --tcp-port"), "{log}");
-            Ok(())
-        })
+        pair.wait_reachable("the pods connect after the hub has started without its --tcp-port")
     });
 }
 

@@ -1,6 +1,9 @@
-//! The settings on which a mesh must agree: a new node inherits them, and the status names those that are lost or differ.
+//! The settings on which a mesh must agree: a new node inherits them, a restart keeps them, and the status names those that differ.
+
+use std::collections::BTreeSet;
 
 use anyhow::{Context as _, Result, ensure};
+use serde_json::Value;
 use weave_netns::program::Version;
 use weave_netns::{AgentOptions, Host, eventually, probe, run_in_lab};
 
@@ -11,6 +14,12 @@ fn start(host: &Host, flags: &[&str]) -> Result<()> {
     }
     host.launch(&AgentOptions::secured().flags(flags))?;
     host.wait_ready()
+}
+
+/// Returns the values in force of the settings with these names.
+fn values(host: &Host, names: &[&str]) -> Result<Vec<String>> {
+    let settings: Value = host.weave(&["settings", "--json"])?.parse()?;
+    Ok(names.iter().map(|name| settings[name]["value"].as_str().unwrap_or_default().to_owned()).collect())
 }
 
 fn warnings(host: &Host) -> Result<Vec<String>> {
@@ -94,7 +103,10 @@ fn each_way_to_join_inherits_all_settings() {
 
         start(&pasted, &["--ipv6-prefix=auto"])?;
         start(&pasted, &[])?;
-        ensure!(wait_advice(&pasted, "has the value of the join token")?[0] == "--ipv6-prefix=auto");
+        ensure!(
+            values(&pasted, &["ipv6-prefix"])? == ["auto"],
+            "the token has replaced the node's own value"
+        );
 
         by_file.stop_agent()?;
         std::fs::write(by_file.data_dir().join("mesh-options"), "damaged")?;
@@ -108,32 +120,70 @@ fn each_way_to_join_inherits_all_settings() {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn forgotten_options_are_named_until_restored_or_switched_off() {
+fn forgotten_options_stay_in_force_until_they_are_switched_off() {
     run_in_lab(|lab| {
         let host = lab.host("node")?;
         let folder = host.folder().join("policies");
         std::fs::create_dir(&folder)?;
-        let folder = format!("--policy-dir={}", folder.display());
-        let options = ["--encrypt", &folder, "--no-gateway", "--ipv6-prefix=auto", "--tcp-port=8443"];
-        start(&host, &options)?;
-
-        // The first advice restores an option, and the second switches it off.
-        for choice in [0, 1] {
-            start(&host, &[])?;
-            start(&host, &[])?;
-            ensure!(host.weave(&["token"])?.contains("--encrypt"), "a new node would not encrypt");
-            let mut advised = Vec::new();
-            for option in options {
-                let lacks = format!("this start lacks {}", option.split('=').next().unwrap_or_default());
-                ensure!(host.log().contains(&lacks), "the terminal does not show {lacks:?}");
-                advised.push(wait_advice(&host, &lacks)?.swap_remove(choice));
-            }
-            ensure!((advised == options) == (choice == 0), "{advised:?}");
-            start(&host, &advised.iter().map(String::as_str).collect::<Vec<_>>())?;
-            wait_no_warning(&host)?;
-        }
+        let folder = folder.display().to_string();
+        let (names, given): (Vec<_>, Vec<_>) = [
+            ("encrypt", "true"),
+            ("policy-dir", &folder),
+            ("ipv6-prefix", "auto"),
+            ("tcp-port", "8443"),
+            ("no-fastdp", "true"),
+            ("no-shortcut", "true"),
+            ("forward-accept", "never"),
+            ("accelerate", "never"),
+        ]
+        .into_iter()
+        .unzip();
         start(&host, &[])?;
+        let defaults = values(&host, &names)?;
+        let options =
+            Vec::from_iter(names.iter().zip(&given).map(|(name, value)| format!("--{name}={value}")));
+        start(&host, &Vec::from_iter(options.iter().map(String::as_str)))?;
+
+        start(&host, &[])?;
+        start(&host, &[])?;
+        ensure!(values(&host, &names)? == given, "{}", host.weave(&["settings"])?);
+        ensure!(host.status(&[])?["router"]["encryption"]["data"] == "enabled");
+        ensure!(host.weave(&["token"])?.contains("--encrypt"), "a new node would not encrypt");
+        wait_no_warning(&host)?;
+
+        let log = host.log();
+        let advice = log.lines().filter(|line| line.contains("of an earlier start; to end it"));
+        let advised = BTreeSet::from_iter(advice.filter_map(|line| line.split('`').nth(1)));
+        start(&host, &Vec::from_iter(advised))?;
+        start(&host, &[])?;
+        ensure!(values(&host, &names)? == defaults, "{}", host.weave(&["settings"])?);
         wait_no_warning(&host)
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn encryption_and_policies_outlast_a_damaged_record_of_the_options() {
+    run_in_lab(|lab| {
+        let (a, b) = (lab.host("a")?, lab.host("b")?);
+        let folder = a.folder().join("policies");
+        std::fs::create_dir(&folder)?;
+        let policy = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: closed, namespace: shop}, spec: {podSelector: {}}}";
+        std::fs::write(folder.join("closed.yaml"), policy)?;
+        start(&a, &["--encrypt", "--policy-dir", &folder.display().to_string()])?;
+        start(&b, &["--token", &a.token()?, "--no-policies"])?;
+        let (one, other) = (a.pod("one")?, b.pod("other")?);
+        eventually("pods connect", || probe::ping(one.ns(), other.address()))?;
+
+        a.stop_agent()?;
+        std::fs::write(a.data_dir().join("expected-options.json"), "damaged")?;
+        start(&a, &[])?;
+        ensure!(values(&a, &["encrypt"])? == ["true"]);
+        eventually("the policy is in force", || {
+            let shown = a.try_weave(&["status", "policy"])?.output();
+            ensure!(shown.contains("closed"), "{shown}");
+            Ok(())
+        })
     });
 }
 

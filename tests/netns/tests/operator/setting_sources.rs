@@ -114,7 +114,8 @@ fn check_finds_faults_next_to_a_running_agent_and_changes_nothing() {
         let check = [&check[..], &["--machine-id", machine["value"].as_str().unwrap_or_default()]].concat();
         let check_with = |option| [&check[..], &[option]].concat();
         host.weave(&check_with("--encrypt=false"))?;
-        host.ensure_fails(&check, "this start lacks --encrypt")?;
+        host.weave(&check)?;
+        host.ensure_fails(&check_with("--methods=fastdp"), "an earlier start had --encrypt")?;
         host.ensure_fails(&check_with("--ipalloc-range=10.90.0.0/16"), "10.32.0.0/12")?;
         host.ensure_fails(&check_with("--secret-file=/missing"), "/missing")?;
         host.ensure_fails(&check_with("--host=192.0.2.77"), "cannot listen")?;

@@ -103,7 +103,7 @@ fn settings_and_policies_reach_running_and_absent_nodes() {
         absent.resume()?;
         ensure!(encrypts(&admin)?, "unlock has ended the encryption");
         between_pods.ensure_dropped().context("after unlock")?;
-        wait_warnings(&absent, &[])?;
+        ensure!(encrypts(&absent)?, "a restart after the unlock has ended the encryption");
         absent.stop_agent()?;
         absent.launch(&AgentOptions::secured().flag("--no-policies"))?;
         eventually("the policies end", || between_pods.reply().map(drop))

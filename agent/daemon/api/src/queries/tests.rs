@@ -28,6 +28,7 @@ async fn status_has_the_own_links_only_and_unknown_queries_are_refused() {
     let tracer = Tracer::new(receiver.clone(), node);
     let identity = Identity::generate(PeerUid(1)).unwrap();
     let sources = Sources {
+        saved: Default::default(),
         own: Invocation::parse(&[]).unwrap(),
         token: Default::default(),
         is_outside: false,

@@ -33,8 +33,6 @@ pub struct Inviter {
     pub port: u16,
     /// Whether the mesh is that of a Kubernetes cluster.
     pub is_cluster: bool,
-    /// Whether this node encrypts, or did so until a start without the option.
-    pub encrypts: bool,
     pub settings: watch::Receiver<Resolved>,
     /// The secrets at the start. If there is a `secret_file`, that has the present ones.
     pub secrets: Secrets,
@@ -89,8 +87,7 @@ impl Inviter {
         let mut values = self.settings.borrow().token_values();
         // If other nodes encrypt and this one does not, the new node must, or the two would be an unencrypted
         // pair.
-        let any_node_encrypts = self.encrypts || status.router.plaintext_peers.is_some();
-        if any_node_encrypts && !secrets.is_public() {
+        if status.router.plaintext_peers.is_some() && !secrets.is_public() {
             values.insert(ENCRYPT.name.to_owned(), "true".to_owned());
         }
         token_options::line(&values)

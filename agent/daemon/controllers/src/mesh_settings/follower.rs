@@ -157,6 +157,7 @@ impl ListFollower {
             SettingsStep::Keep(reason) => Some(reason),
             SettingsStep::Publish => {
                 block_in_place(|| self.published.publish(&wanted, &self.notes));
+                self.start.sources.saved = self.published.kept().clone();
                 self.start.running = mesh.values;
                 None
             }

@@ -4,4 +4,5 @@ pub mod differences;
 pub mod follower;
 pub mod published;
 pub mod restart;
+mod saved;
 pub mod start;

@@ -17,6 +17,7 @@ use weave_settings::{Settings, token_options};
 use weave_store::Loaded;
 
 use super::restart::{FailedStart, Fallback, Restart};
+use super::saved;
 use crate::membership::locked::ListOrigin;
 use crate::membership::trust;
 
@@ -62,7 +63,8 @@ impl StartSettings {
             ListOrigin::Existing => mesh_values(&own.settings, loaded),
         };
 
-        let sources = Sources { own, token, is_outside, mesh };
+        let saved = saved::values(&own.settings, loaded);
+        let sources = Sources { own, token, saved, is_outside, mesh };
         let wanted = resolve(&sources)?;
 
         // Recovery is for the values of a member list, which the admin node sets for all members. Before a

@@ -10,10 +10,11 @@ use crate::table::NO_GATEWAY;
 use crate::warnings::MeshChange;
 
 /// Each setting accepts one of these texts, which is not its default.
-const SAMPLES: [&str; 5] = ["1400", "10.64.0.0/16", "auto", "true", "shop.internal"];
+const SAMPLES: [&str; 7] = ["1400", "10.64.0.0/16", "auto", "true", "false", "shop.internal", "never"];
 
 fn sample(setting: &Setting) -> String {
-    SAMPLES.into_iter().find_map(|text| (setting.normalise)(text).ok()).expect("a sample for each setting")
+    let mut accepted = SAMPLES.into_iter().filter_map(|text| (setting.normalise)(text).ok());
+    accepted.find(|value| value != setting.default).expect("a sample for each setting")
 }
 
 /// The values of one setting, from the weakest source to the strongest.
@@ -39,6 +40,7 @@ struct Case {
     /// The offers that no command for the mesh changes.
     own: Offers,
     mesh: Option<SourcedValue>,
+    sources: Sources,
     found: Resolved,
 }
 
@@ -56,7 +58,7 @@ fn choices(setting: &Setting, source: Source) -> Vec<String> {
             Sharing::Policies => vec![MESH_POLICIES.to_owned()],
             Sharing::Never | Sharing::Members(_) => Vec::new(),
         },
-        Source::Default | Source::Token | Source::Password | Source::Cluster => Vec::new(),
+        Source::Default | Source::Token | Source::Saved | Source::Password | Source::Cluster => Vec::new(),
     }
 }
 
@@ -89,7 +91,7 @@ fn add(sources: &mut Sources, setting: &Setting, offer: &SourcedValue) {
     let name = setting.name.to_owned();
     let SourcedValue { value, source } = offer.clone();
     match source {
-        Source::Default => {}
+        Source::Default | Source::Saved => {}
         Source::Variable | Source::Option if is_no_policies(setting, &value) => {
             sources.own.settings.policies.no_policies = true;
             sources.own.options.get_mut(OptionSpec::NO_POLICIES.name).unwrap().add("true", source);
@@ -185,28 +187,28 @@ fn check_commands(setting: &Setting, loss: &str, cases: &[Case]) {
     }
 }
 
-/// The second rule, for starts: a protection that ends without the operator's choice leaves a lasting warning.
-fn check_losses(setting: &Setting, loss: &str, cases: &[Case]) {
+/// The second rule, for starts: a value stays in force until the operator chooses another.
+fn check_kept(setting: &Setting, cases: &[Case]) {
     let mut files = BTreeSet::new();
     for before in cases.iter().filter(|it| is_safe(setting, it)) {
-        let source = before.found.chosen(setting).source;
-        // A joining node has no containers yet.
-        if source != Source::Joining && (setting.protection.is_some() || !OF_MESH.contains(&source)) {
-            let mut expected = ExpectedValues::new();
-            before.found.track_losses(&mut expected, Deployment::Manual);
-            files.insert(expected);
+        let SourcedValue { value, source } = before.found.chosen(setting);
+        if setting.protection.is_some() || source.is_explicit() {
+            let saved = before.found.values_to_save();
+            assert_eq!(saved.get(setting.name), Some(&value), "{:?}", before.offers);
+            files.insert(saved);
         }
     }
     for file in files {
         for after in cases {
-            let source = after.found.chosen(setting).source;
-            let is_lost = !is_safe(setting, after) && [Source::Default, Source::Token].contains(&source);
-            let mut expected = file.clone();
+            let alone = after.found.chosen(setting);
+            let is_choice = ![Source::Default, Source::Token, Source::UnlockedMesh].contains(&alone.source);
+            let expected = if is_choice { &alone.value } else { &file[setting.name] };
+            let mut saved = file.clone();
             for _ in 0..2 {
-                let warnings = after.found.track_losses(&mut expected, Deployment::Manual).concat();
-                assert_eq!(warnings.contains(loss), is_lost, "from {file:?} to {:?}", after.offers);
+                let found = resolve(&Sources { saved, ..after.sources.clone() }).unwrap();
+                assert_eq!(found.chosen(setting).value, *expected, "from {file:?} to {:?}", after.offers);
+                saved = found.values_to_save();
             }
-            assert!(source != Source::Joining || expected == file, "an invitation confirms no loss");
         }
     }
 }
@@ -239,15 +241,16 @@ proptest! {
                 let found = resolve(&all).unwrap();
                 check_ignored(setting, &offers, &found);
                 check_token(setting, &offers, &found);
-                check_gateways(all, &found);
+                check_gateways(all.clone(), &found);
                 let (mut mesh, own): (Offers, Offers) = offers.iter().cloned().partition(|it| OF_MESH.contains(&it.source));
-                let case = Case { offers, own, mesh: mesh.pop(), found };
+                let case = Case { offers, own, mesh: mesh.pop(), sources: all, found };
                 check_precedence(setting, &case);
                 cases.push(case);
             }
-            let Some(loss) = setting.loss else { continue };
-            check_losses(setting, loss, &cases);
-            if setting.protection.is_some() || setting.sharing == Sharing::Policies {
+            if setting.is_kept {
+                check_kept(setting, &cases);
+            }
+            if let Some(loss) = setting.loss {
                 check_commands(setting, loss, &cases);
             }
         }

@@ -83,7 +83,7 @@ fn advice(node: &SystemdNode, text: &str) -> Result<Vec<String>> {
     })
 }
 
-/// Follows the advice for a stopped agent, and for one that was started by hand and so lacks its encryption.
+/// Follows the advice for a stopped agent, and for one that was started by hand and so lacks its variables.
 fn follow_advice(node: &SystemdNode) -> Result<()> {
     let is_encrypting = "weave status --strict && weave status | grep 'Encryption: enabled'";
     node.run("systemctl stop weave")?;
@@ -91,9 +91,9 @@ fn follow_advice(node: &SystemdNode) -> Result<()> {
     eventually("the agent encrypts", || node.run(is_encrypting))?;
 
     node.run("systemctl stop weave; sed -i /^WEAVE_ENCRYPT/d /etc/weave/weave.env; weave launch &> /run/terminal &")?;
-    let steps = advice(node, "this start lacks --encrypt")?;
-    node.run("grep 'lacks --encrypt' /run/terminal && grep 'systemctl enable --now weave' /run/terminal")?;
-    node.run(&format!("echo {} >> /etc/weave/weave.env; {}", steps[0], steps[1]))?;
+    eventually("the agent keeps its encryption", || node.run(is_encrypting))?;
+    node.run("grep 'keeping --encrypt' /run/terminal && grep 'systemctl enable --now weave' /run/terminal")?;
+    node.run("weave stop; systemctl enable --now weave")?;
     wait_ready(node)?;
     eventually("the agent encrypts again", || node.run(is_encrypting)).map(drop)
 }
