@@ -14,7 +14,7 @@ case ${1:-} in
     arm64) qemu='qemu-system-arm' ;;
     *) fail "name the architecture of the nodes: amd64 or arm64" ;;
 esac
-NEEDS=trixie/modules.cpio open_cache "weave-vm-$1" "${@:2}"
+NEEDS=has-ipvsadm open_cache "weave-vm-$1" "${@:2}"
 cache=$(realpath "$cache")
 rm -rf "${cache:?}"/*
 unpack trixie "$cache/qemu" "$qemu"
@@ -30,7 +30,7 @@ pack_kernel() (
     cp -r --parents -t "$cache/modules/usr" lib/modules/*/modules.* lib/modules/*/kernel/{lib,crypto,arch/*/crypto}* \
         lib/modules/*/kernel/net/{802,llc,core,bridge,netfilter,ipv,sched,sctp,tls,xfrm}* \
         lib/modules/*/kernel/drivers/{virtio,dca,i2c/algos}* \
-        lib/modules/*/kernel/drivers/net/{tun,veth,vxlan,bonding,net_failover,virtio,vmxnet3,ethernet/intel/{e1000,igb}}*
+        lib/modules/*/kernel/drivers/net/{tun,dummy,veth,vxlan,bonding,net_failover,virtio,vmxnet3,ethernet/intel/{e1000,igb}}*
     cd "$cache/modules"
     find . -name '*.ko.xz' -exec busybox unxz {} +
     busybox depmod -b usr "$(ls usr/lib/modules)"
@@ -41,7 +41,7 @@ pack_kernel() (
 ARCHITECTURE=$1
 pack_kernel trixie
 [ "$1" != amd64 ] || pack_kernel bookworm
-unpack trixie "$cache/node" linux-sysctl-defaults busybox-static libgcc-s1 procps iproute2 socat crun ethtool
+unpack trixie "$cache/node" linux-sysctl-defaults busybox-static libgcc-s1 procps iproute2 socat crun ethtool ipvsadm nftables
 cd "$cache/node/root"
 rm -rf usr/share
 # Debian's package base-files creates these links.
@@ -50,4 +50,4 @@ for folder in bin sbin lib lib64; do ln -s "usr/$folder" .; done
 ln -sf ../bin/busybox usr/sbin/modprobe
 find . | busybox cpio -o -H newc > "$cache/root.cpio"
 rm -rf "$cache/node"
-touch "$cache/complete"
+touch "$cache/has-ipvsadm" "$cache/complete"

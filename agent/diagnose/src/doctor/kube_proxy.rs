@@ -10,7 +10,7 @@ mod settings;
 use std::time::Duration;
 
 use serde_json::Value;
-use weave_node::policy::{IPVS_PROBLEM, PolicyHandle};
+use weave_node::policy::PolicyHandle;
 use weave_proto::Cidr;
 use weave_proto::local::status::NodeStatus;
 use weave_reporting::notes::{Notes, ProblemKind};
@@ -139,7 +139,7 @@ fn cidr_list(ranges: &[Cidr]) -> String {
 ///
 /// This warns of any clusterCIDR that does not suit them. [`pod_cidr_error`] reports only one that hides clients.
 pub(super) fn judge(configuration: &Value, ranges: &[Cidr]) -> Vec<Finding> {
-    let ProxySettings { masquerades_all, uses_ipvs, local_mode, cluster_cidrs: cidrs } =
+    let ProxySettings { masquerades_all, local_mode, cluster_cidrs: cidrs } =
         ProxySettings::new(configuration);
     let pod_cidrs = cidr_list(ranges);
     let mut found = Vec::new();
@@ -147,10 +147,6 @@ pub(super) fn judge(configuration: &Value, ranges: &[Cidr]) -> Vec<Finding> {
         let text =
             "masqueradeAll hides the addresses of pods from each other, so network policies deny too much";
         found.push(Finding::problem(CHECK, text, MASQUERADE_ALL_REMEDY));
-    }
-    if uses_ipvs {
-        let text = format!("{IPVS_PROBLEM} of network policies");
-        found.push(Finding::warning(CHECK, text, "set its mode to nftables or iptables"));
     }
     if local_mode == LocalMode::NodeCidr {
         let text = "detectLocalMode is NodeCIDR, but the pods of a node do not have one block of addresses";

@@ -192,7 +192,7 @@ fn settings_of_kube_proxy_that_hide_pods_are_problems() {
         Severity::Problem
     );
     assert_eq!(worst(json!({ "detectLocalMode": "BridgeInterface" })), Severity::Ok);
-    assert_eq!(worst(json!({ "ClusterCIDR": "10.32.0.0/12", "Mode": "ipvs" })), Severity::Warning);
+    assert_eq!(worst(json!({ "ClusterCIDR": "10.32.0.0/12", "Mode": "ipvs" })), Severity::Ok);
     for proxy in ["IPTables", "NFTables"] {
         let mut settings = json!({ "ClusterCIDR": "10.32.0.0/12" });
         settings[proxy] = json!({ "MasqueradeAll": true });

@@ -22,8 +22,9 @@ pub use self::rules::Precedence;
 use self::targets::Targets;
 use crate::firewall::elements::PORTS_TABLE;
 use crate::net::{FirewallWatch, own};
-use crate::policy::IPVS_DEVICE;
 
+/// The device that kube-proxy creates in IPVS mode.
+const IPVS_DEVICE: &str = "kube-ipvs0";
 /// How often the table is compared without a notification. That repeats a failed change, and finds new
 /// addresses of a node with IPVS.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);

@@ -120,6 +120,8 @@ stages! {
         "Drops a new IPv6 pod CIDR until the policies cover it.";
     PROBE_DELIVERED: Inet PROBE_TABLE "late", filter(Input, SRCNAT - 1),
         "Counts and drops test packets after other firewalls, and before the flow log would count them.";
+    POLICIES_OF_LOCAL_SERVERS: Inet POLICY_TABLE "local_servers", nat(Input, SRCNAT - 25),
+        "Applies egress policies to connections to the node. It follows IPVS, which chooses a Service's backend at priority 99.";
     OWN_PORTS: Inet TABLE "input", nat(Input, SRCNAT - 20),
         "Closes the agent's ports to pods. It follows DNAT, so no Service leads there.";
     COUNT_TO_NODE: Inet TABLE "count_to_node", nat(Input, SRCNAT - 15),
@@ -154,6 +156,8 @@ stages! {
         "Leads the node's own connections to host ports.";
     HOST_PORTS_FROM_NODE_IN_CLUSTER: Inet PORTS_TABLE "from_node", nat(Output, DSTNAT + 1),
         "The same in Kubernetes, after kube-proxy.";
+    POLICIES_AFTER_IPVS: Inet POLICY_TABLE "output", filter(Output, i32::MAX - 1),
+        "Applies the policies of both ends to the packets that IPVS passes on, which skip the hook `forward`.";
 
     PROBE_FORWARDED: Inet PROBE_TABLE "late", filter(Postrouting, -500),
         "Counts and drops test packets that other firewalls have forwarded.";

@@ -251,6 +251,7 @@ pub const NFT_RETURN: u32 = libc::NFT_RETURN as u32;
 pub const NFT_GOTO: u32 = libc::NFT_GOTO as u32;
 pub const NFT_JUMP: u32 = libc::NFT_JUMP as u32;
 
+pub const NFTA_FIB_F_SADDR: u32 = 1;
 pub const NFTA_FIB_F_DADDR: u32 = 2;
 
 pub const NFT_BYTEORDER_HTON: u32 = libc::NFT_BYTEORDER_HTON as u32;

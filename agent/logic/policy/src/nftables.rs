@@ -14,7 +14,7 @@
 //!   connection. So chains return instead of accepting.
 //! - Routing rules discard the packets of restricted pods that lack the mark, so the policies fail closed if the table is
 //!   deleted. `forward` and `input` clear the mark.
-//! - No chain in `output` judges packets: a node can always reach its pods.
+//! - A node can always reach its pods. The chain in `output` judges only what IPVS passes on for others.
 //! - While no policy applies to a pod of the node, the base chains have no rules for policies. Each of
 //!   them would slow down all packets.
 //! - Packets without connection tracking are judged one by one, in both directions.

@@ -37,11 +37,6 @@ fn each_broken_input_is_named_as_a_problem() {
         std::fs::remove_file(&conf_dir)?;
         wait_healthy(&agents)?;
 
-        node.run("ip link add kube-ipvs0 type bridge")?;
-        wait_reported(&agents, "kube-proxy runs in IPVS mode")?;
-        node.run("ip link delete kube-ipvs0")?;
-        wait_healthy(&agents)?;
-
         let _static_pod = host.pod("static")?;
         wait_reported(&agents, "no object with their name and UID: lab/static")?;
         create_pod(&agents, "static", &json!({}))?;

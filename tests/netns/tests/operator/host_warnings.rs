@@ -30,8 +30,7 @@ fn check_warnings(host: &Host, has_policies: bool) -> Result<()> {
     node.nft("flush ruleset")?;
     wait_problems(host, &["has deleted the agent's nftables tables"])?;
     if has_policies {
-        node.ip("link add kube-ipvs0 type bridge")?;
-        wait_problems(host, &["has changed the table weave_policy", "runs in IPVS mode"])?;
+        wait_problems(host, &["has changed the table weave_policy"])?;
     }
 
     node.nft("table inet other { chain passing { type filter hook forward priority 0; policy drop; }; }")?;

@@ -19,7 +19,10 @@ const GOLDEN_ADDRESS: &str = "10.33.0.1";
 const POD_CIDR: &str = "10.32.0.0/12";
 const GOLDEN_POLICIES: &str = include_str!("../../../../agent/io/node/src/policy/table/golden.nft");
 /// The chains of [`GOLDEN_POLICIES`] that do not depend on the policies.
-const FIXED_CHAINS: [&str; 9] = [
+const FIXED_CHAINS: [&str; 12] = [
+    "local_servers",
+    "output",
+    "judge_passed_on",
     "prerouting",
     "judge_and_mark",
     "apply_policies",

@@ -10,6 +10,8 @@ use weave_netns::probe::{PORT, Server};
 use weave_netns::vm::{ACCOUNT, Architecture, Nic, Platform, Vm};
 use weave_netns::{Lab, eventually, run_in_lab};
 
+mod ipvs;
+
 /// The file that the server sends. Both machines have it.
 const FILE: &str = "/usr/bin/socat";
 /// iproute2 has named network namespaces, and busybox does not.

@@ -10,7 +10,6 @@ use serde_json::Value;
 pub(super) struct ProxySettings<'a> {
     /// Whether `masqueradeAll` is on. Each mode has its own field of that name.
     pub(super) masquerades_all: bool,
-    pub(super) uses_ipvs: bool,
     pub(super) local_mode: LocalMode,
     /// The entries of `clusterCIDR`, as the operator has written them.
     pub(super) cluster_cidrs: Vec<&'a str>,
@@ -40,7 +39,6 @@ impl<'a> ProxySettings<'a> {
             masquerades_all: find(configuration, &["masqueradeall"])
                 .iter()
                 .any(|value| value.as_bool() == Some(true)),
-            uses_ipvs: find(configuration, &["mode"]).iter().any(|value| value.as_str() == Some("ipvs")),
             local_mode,
             cluster_cidrs: cluster_cidrs(configuration),
         }

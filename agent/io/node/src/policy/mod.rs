@@ -22,5 +22,3 @@ pub use engine::{EnforceError, Inputs, PolicyEngine, PolicyHandle};
 pub use gate::AttachGate;
 pub use hold::PacketHold;
 pub use table::Ipv6Transition;
-pub(crate) use warnings::IPVS_DEVICE;
-pub use warnings::IPVS_PROBLEM;

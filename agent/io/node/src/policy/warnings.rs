@@ -7,13 +7,6 @@ use tokio::time::Instant;
 use weave_policy::ObjectName;
 use weave_proto::text::abridged;
 
-/// Why policies do not work with IPVS. IPVS takes a packet after the input hook and sends it on through the
-/// output hook. So the packet never passes the forward hook.
-pub const IPVS_PROBLEM: &str = "kube-proxy runs in IPVS mode, in which connections to Services bypass ingress rules and \
-     fail egress rules";
-/// The device that kube-proxy creates in IPVS mode.
-pub(crate) const IPVS_DEVICE: &str = "kube-ipvs0";
-
 /// How long the status reports that another program has changed the rules. A slow scrape of the metrics still
 /// sees it.
 const RESTORED_LIFETIME: Duration = Duration::from_secs(120);
@@ -26,8 +19,6 @@ const MAX_NAMED_PODS: usize = 3;
 /// The state of this node that the warning about the enforcement of policies describes.
 #[derive(Debug, Default)]
 pub(super) struct Enforcement {
-    /// There are policies, and kube-proxy runs in IPVS mode.
-    pub(super) has_ipvs: bool,
     /// When the rules were last restored after a change by another program.
     pub(super) restored: Option<Instant>,
     /// Why connections that the policies forbid continue.
@@ -37,12 +28,6 @@ pub(super) struct Enforcement {
 impl Enforcement {
     pub(super) fn warning(&self, now: Instant) -> Option<String> {
         let mut found = Vec::new();
-        if self.has_ipvs {
-            found.push(format!(
-                "network policies are not enforced correctly: {IPVS_PROBLEM}; set its mode to nftables or iptables, \
-                 and delete the device {IPVS_DEVICE}"
-            ));
-        }
         if self.restored.is_some_and(|at| now < at + RESTORED_LIFETIME) {
             found.push(
                 "another program has changed the table weave_policy, which pauses the connections of pods or lifts their \

@@ -113,10 +113,10 @@ fn load(list: &mut Message, field: &Field, to: Register) {
             data.number(NFTA_PAYLOAD_OFFSET, offset);
             data.number(NFTA_PAYLOAD_LEN, field.length);
         }),
-        Source::DestinationType => append(list, "fib", |data| {
+        Source::AddressType(address) => append(list, "fib", |data| {
             data.number(NFTA_FIB_DREG, register);
             data.number(NFTA_FIB_RESULT, NFT_FIB_RESULT_ADDRTYPE);
-            data.number(NFTA_FIB_FLAGS, NFTA_FIB_F_DADDR);
+            data.number(NFTA_FIB_FLAGS, address);
         }),
         Source::Connection(key) => append(list, "ct", |data| {
             data.number(NFTA_CT_DREG, register);

@@ -24,8 +24,8 @@ pub(super) enum Source {
     Meta(u32),
     /// Bytes of the packet, at an offset from the start of a header.
     Payload(Layer, u32),
-    /// The type of the destination address in the routing table.
-    DestinationType,
+    /// The type of an address (`NFTA_FIB_F_…`) in the routing table.
+    AddressType(u32),
     /// A property of the packet's connection (`NFT_CT_…`).
     Connection(u32),
     /// A constant with all bits cleared.
@@ -76,7 +76,9 @@ impl Field {
     /// The group of the output device (host byte order).
     pub const OUTPUT_GROUP: Self = Self::meta(NFT_META_OIFGROUP, 4);
     /// The type of the destination address (`RTN_…`, host byte order).
-    pub const DESTINATION_TYPE: Self = Self { source: Source::DestinationType, length: 4, mask: None };
+    pub const DESTINATION_TYPE: Self = Self::address_type(NFTA_FIB_F_DADDR);
+    /// The same for the source address.
+    pub const SOURCE_TYPE: Self = Self::address_type(NFTA_FIB_F_SADDR);
     /// Flags for the state of the packet's connection (host byte order).
     pub const CONNECTION_STATE: Self = Self::connection(NFT_CT_STATE, 4);
     /// 0 for a packet of the connection's client, 1 for a reply. The rule ends if the packet is not tracked.
@@ -93,6 +95,10 @@ impl Field {
 
     const fn meta(key: u32, length: u32) -> Self {
         Self { source: Source::Meta(key), length, mask: None }
+    }
+
+    const fn address_type(address: u32) -> Self {
+        Self { source: Source::AddressType(address), length: 4, mask: None }
     }
 
     const fn connection(key: u32, length: u32) -> Self {

@@ -2,6 +2,16 @@
 //! chains of its pods, and those that count and drop denied packets.
 //!
 //! The table for multicast repeats some of them.
+//!
+//! IPVS chooses the backend of a Service only in the hook `input`, so `prerouting` cannot judge a connection to an
+//! address of the node. One of two later chains does:
+//!
+//! ```text
+//!   prerouting ─▶ input: IPVS ─┬─ no Service, or its backend is on the host ─▶ `local_servers` ─▶ the server
+//!                              └─ any other backend ─▶ `output` ─▶ postrouting: masquerading
+//! ```
+//! Both see the client's own address and the real destination, as `prerouting` does after DNAT. Replies are routed
+//! as usual.
 
 use weave_nftables::flow_counters::{self, CounterSet, Packets};
 use weave_nftables::packet_path::{self, FOREIGN_MARKS, POLICY_MARK};
@@ -17,10 +27,13 @@ use crate::{Direction, Ruleset};
 
 /// The bits `NF_CT_STATE_BIT(IP_CT_ESTABLISHED)` and `NF_CT_STATE_BIT(IP_CT_RELATED)`.
 const ESTABLISHED_OR_RELATED: u32 = (1 << 1) | (1 << 2);
+/// The bit `NF_CT_STATE_BIT(IP_CT_NEW)`.
+const NEW: u32 = 1 << 3;
 /// The chain that drops IPv6 packets of pods whose address is outside the ruleset's range.
 const UNCOVERED_IPV6: &str = "uncovered_ipv6";
 const JUDGE_AND_MARK: &str = "judge_and_mark";
 pub(super) const MARK_ALLOWED: &str = "mark_allowed";
+const JUDGE_PASSED_ON: &str = "judge_passed_on";
 const VERDICT: &str = "apply_policies";
 const NOTE_UNTRACKED: &str = "note_untracked";
 
@@ -31,6 +44,7 @@ pub(super) fn inet_chains(ruleset: &Ruleset) -> Vec<Chain> {
     chains.extend([
         judge_and_mark(families),
         mark_allowed(ruleset),
+        judge_passed_on(),
         verdict(families),
         count_and_deny(Direction::Egress, families),
         count_and_deny(Direction::Ingress, families),
@@ -47,12 +61,15 @@ pub(super) fn inet_chains(ruleset: &Ruleset) -> Vec<Chain> {
 pub(super) fn base_chains(ruleset: &Ruleset) -> Vec<Chain> {
     let note_untracked = flow_counters::untracked().verdict(jump(NOTE_UNTRACKED));
     let (mut prerouting, mut forward, mut input) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut local_servers, mut output) = (Vec::new(), Vec::new());
     if ruleset.restricts_pods() {
         for &family in families(ruleset) {
             for end in [family.source(), family.destination()] {
                 let restricted = Rule::new().ip(family).within([end.clone(), end], &set_name(ITSELF, family));
-                prerouting.push(restricted.goto(JUDGE_AND_MARK));
+                prerouting.push(restricted.clone().goto(JUDGE_AND_MARK));
+                output.push(restricted.goto(JUDGE_PASSED_ON));
             }
+            local_servers.push(jump_to_sender(family));
         }
 
         let mut after_routing = clear_mark(ruleset);
@@ -69,6 +86,8 @@ pub(super) fn base_chains(ruleset: &Ruleset) -> Vec<Chain> {
         packet_path::POLICIES.chain(prerouting),
         packet_path::POLICIES_FORWARD.chain(forward),
         packet_path::POLICIES_TO_NODE.chain(input),
+        packet_path::POLICIES_OF_LOCAL_SERVERS.chain(local_servers),
+        packet_path::POLICIES_AFTER_IPVS.chain(output),
     ]
 }
 
@@ -80,6 +99,7 @@ fn judge_and_mark(families: &[IpFamily]) -> Chain {
         Rule::new().differs(Field::PACKET_TYPE, [PACKET_HOST]).accept(),
         forbidden_connection().drop(),
         open_connection().goto(MARK_ALLOWED),
+        new_connection_to_node().accept(),
         Rule::new().verdict(jump(VERDICT)),
     ];
     // When the table is deleted, its maps become empty while packets still pass its rules. The policies then allow a packet
@@ -90,6 +110,28 @@ fn judge_and_mark(families: &[IpFamily]) -> Chain {
         }
     }
     Chain { name: JUDGE_AND_MARK.into(), hook: None, rules }
+}
+
+/// Matches the packets whose destination IPVS may still change, and which a later chain judges. Untracked and invalid
+/// packets do not match, because they skip `local_servers`, which is a nat chain.
+fn new_connection_to_node() -> Rule {
+    with_ports()
+        .differs(Field::CONNECTION_STATE.masked(NEW.to_ne_bytes()), [0; 4])
+        .equals(Field::DESTINATION_TYPE, RTN_LOCAL.to_ne_bytes())
+}
+
+/// Returns the chain for packets in the hook `output`. It spares those from the node's own addresses, such as the
+/// kubelet's probes.
+fn judge_passed_on() -> Chain {
+    let passed_on = with_ports().differs(Field::SOURCE_TYPE, RTN_LOCAL.to_ne_bytes());
+    let rules =
+        vec![forbidden_connection().drop(), open_connection().accept(), passed_on.verdict(jump(VERDICT))];
+    Chain { name: JUDGE_PASSED_ON.into(), hook: None, rules }
+}
+
+/// Matches the protocols that have ports, which are also those of Services.
+fn with_ports() -> Rule {
+    Rule::new().within([Field::PROTOCOL], PROTOCOLS_WITH_PORTS)
 }
 
 /// Returns the chain that sets the bit for which routing rules ask.
@@ -224,8 +266,7 @@ pub(super) fn list_and_drop(direction: Direction, families: &[IpFamily]) -> Chai
     for &family in families {
         let denials = set_name(denials_set(direction), family);
         let key = |port| [family.source(), family.destination(), Field::PROTOCOL, port];
-        let has_ports = Rule::new().within([Field::PROTOCOL], PROTOCOLS_WITH_PORTS);
-        rules.push(has_ports.ip(family).add_to_set(key(PORT), &denials).drop());
+        rules.push(with_ports().ip(family).add_to_set(key(PORT), &denials).drop());
         rules.push(Rule::new().ip(family).add_to_set(key(Field::NO_PORT), &denials).drop());
     }
     // If the set is full, the rules above end before their verdict.

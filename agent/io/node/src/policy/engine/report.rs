@@ -9,10 +9,8 @@ use weave_reporting::notes::ProblemKind;
 
 use super::PolicyEngine;
 use super::handle::ATTACH_TIMEOUT;
-use crate::net::own;
 use crate::policy::denials::full_list_warning;
 use crate::policy::ipv6_gaps;
-use crate::policy::warnings::IPVS_DEVICE;
 
 impl PolicyEngine {
     /// Reads the kernel's lists of denied connections, and updates the counters and the warnings about them.
@@ -41,7 +39,6 @@ impl PolicyEngine {
             notes.set(ProblemKind::UnknownPods, warning);
         }
 
-        self.enforcement.has_ipvs = self.has_any_policy() && own::has_device(IPVS_DEVICE);
         notes.set(ProblemKind::DomainNames, self.domains.warning(&self.compiler));
         notes.set(ProblemKind::PolicyEnforcement, self.enforcement.warning(now));
 
