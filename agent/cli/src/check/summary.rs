@@ -229,7 +229,7 @@ impl Summary {
             lines.push(Line {
                 severity: if dropped.separates_pods { Severity::Error } else { Severity::Warning },
                 nodes: self.label_list(&peers),
-                problem: "its firewall drops packets",
+                problem: "its firewall drops",
                 reason: dropped.reason.clone(),
                 help: dropped.help.clone(),
             });

@@ -252,7 +252,7 @@ fn firewall_fault_in_test_and_status_is_one_line() {
 
     let lines = summary.lines();
     let shown = Vec::from_iter(lines.iter().map(|line| (line.nodes.as_str(), line.problem)));
-    assert_eq!(shown, [("node1", "its firewall drops packets"), ("node2", "its status has a problem")]);
+    assert_eq!(shown, [("node1", "its firewall drops"), ("node2", "its status has a problem")]);
 }
 
 #[test]
