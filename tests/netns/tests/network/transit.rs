@@ -342,7 +342,7 @@ fn status_names_a_rule_in_docker_user_and_its_advice_helps() {
         let status =
             || Ok(host.try_weave(&["status"])?.output().split_whitespace().collect::<Vec<_>>().join(" "));
         let shown = until("the status names the rule", status, |it| it.contains("-A DOCKER-USER -j DROP"))?;
-        let advice = shown.split('`').find(|text| text.starts_with("iptables -I DOCKER-USER"));
+        let advice = shown.split('`').find(|text| text.starts_with("iptables-nft -I DOCKER-USER"));
         for command in advice.with_context(|| format!("no command in {shown}"))?.split("; ") {
             node.run(command)?;
         }

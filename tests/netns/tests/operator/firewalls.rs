@@ -203,7 +203,7 @@ fn long_routes_pass_firewalld_and_ufw_at_both_ends() {
 
 #[test]
 #[ignore = "needs firewalld and ufw: make test-system"]
-fn ufw_keeps_the_printed_rules_and_its_denials_can_hold() {
+fn ufw_keeps_the_printed_rules_and_its_denials_hold() {
     run_in_lab(|lab| {
         let mesh = Mesh::new(lab, "ufw ", &[IPV6], |node| node.run("ufw --force enable").map(drop))?;
         let (a, [one, other]) = (&mesh.a, &mesh.pods);
@@ -216,21 +216,24 @@ fn ufw_keeps_the_printed_rules_and_its_denials_can_hold() {
         let _servers = (Server::start(lab.underlay(), "outside", PORT)?, one.serve()?, one.serve_ipv6()?);
         let ask = |address: &str| probe::ask_tcp(one.ns(), SocketAddr::new(address.parse()?, PORT));
         a.run(&format!("ufw route deny from 10.32.0.0/12 to {OUTSIDE}"))?;
-        let warning = wait_warnings(&a.host, &[OUTSIDE])?;
-        ask(OUTSIDE)?;
-        let mut steps = commands(&warning);
-        ensure!(steps.pop() == Some("weave settings --all"), "{warning}");
-        let shown = a.host.weave(&["settings", "--all"])?;
-        ensure!(shown.contains("WEAVE_FORWARD_ACCEPT=VALUE"), "{shown}");
-        let setting = steps.pop().context("the warning names no setting")?;
-        a.run(&steps.join("\n"))?;
+        let denied = Probe::tcp(one.ns(), SocketAddr::new(OUTSIDE.parse()?, PORT));
+        for default in ["reject", "deny"] {
+            a.run(&format!("ufw default {default} routed"))?;
+            eventually("other destinations answer", || ask(GATEWAY))?;
+            denied.ensure_dropped()?;
+            wait_warnings(&a.host, &[])?;
+        }
+        a.run("ufw route deny from 10.32.0.0/12")?;
+        wait_warnings(&a.host, &["-A ufw-user-forward -s 10.32.0.0/12 -j DROP"])?;
+        a.run("ufw route delete deny from 10.32.0.0/12")?;
+
         a.host.stop_agent()?;
-        let wrapper = vec!["env".to_owned(), setting.to_owned()];
-        a.host.launch(&AgentOptions { wrapper, ..AgentOptions::default().flag(IPV6) })?;
+        a.host.launch(&AgentOptions::default().flag(IPV6).flag("--forward-accept=never"))?;
         a.host.wait_ready()?;
+        follow(a, &wait_warnings(&a.host, &["forwarded packets", "forwarded IPv6 packets"])?)?;
         eventually("the check passes", || a.host.weave(&["check"]))?;
         wait_warnings(&a.host, &[])?;
-        Probe::tcp(one.ns(), SocketAddr::new(OUTSIDE.parse()?, PORT)).ensure_dropped()?;
+        denied.ensure_dropped()?;
         ask(GATEWAY)?;
         for server in [one.service(), one.ipv6_service()?] {
             eventually("the pod connects", || probe::ask_tcp(other.ns(), server))?;

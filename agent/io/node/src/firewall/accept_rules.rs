@@ -4,9 +4,10 @@
 //! The agent adds them only if a probe was dropped, marks them with a comment, and removes them in `weave reset` and
 //! with `--forward-accept never`.
 //!
-//! They follow Docker's jumps, so that the operator's rules in DOCKER-USER and the isolation of Docker's networks apply
-//! to pods. Without these jumps, they come first. Docker always inserts its jumps at the start, so it does not matter which
-//! program runs first.
+//! They override only the chain's default, never a rule that denies certain packets ([`placement`]). The agent moves them
+//! when such a rule is appended.
+
+mod placement;
 
 use std::{fmt, io};
 
@@ -15,13 +16,14 @@ use weave_nftables::{Batch, Field, IpFamily, Object, Rule, TableFamily, kind};
 use weave_proto::Names;
 use weave_proto::names::USUAL;
 
+use self::placement::{Role, right_place};
 use super::elements::TUNNEL_PREFIX;
 use super::foreign::ForeignChain;
 use super::iptables::{
     COMMENT, IPTABLES_FORWARD, IPTABLES_TABLE, Operation, has_our_comment, legacy_program, nft_program, run,
 };
 use super::iptables_legacy;
-use super::programs::{DOCKER_JUMPS, DOCKER_USER};
+use super::listed_rule::ListedRule;
 
 /// Which chains get the accept rules.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -43,7 +45,7 @@ pub(crate) struct Insertion {
 }
 
 /// Completes the accept rules in FORWARD of `iptables-nft` and `iptables-legacy`, if they have this chain, and moves
-/// them behind Docker's jumps. Stops at the first error.
+/// them to their place. Stops at the first error.
 pub(crate) fn insert_accept_rules(
     netfilter: &Netlink,
     names: &Names,
@@ -67,9 +69,10 @@ fn is_iptables_forward(chain: &ForeignChain, family: IpFamily) -> bool {
     chain.family == family && chain.chain == IPTABLES_FORWARD && chain.is_iptables()
 }
 
-/// Splits the rules of FORWARD after the last of Docker's jumps. The accept rules belong into the second part.
-fn split_after_docker<T>(rules: &[T], is_jump: impl Fn(&T) -> bool) -> (&[T], &[T]) {
-    rules.split_at(rules.iter().rposition(is_jump).map_or(0, |position| position + 1))
+/// Returns the rules of FORWARD before the right place of the accept rules, and those in it.
+fn split_at_place<T>(rules: &[T], role: impl Fn(&T) -> Role) -> (&[T], &[T]) {
+    let place = right_place(&Vec::from_iter(rules.iter().map(role)));
+    rules.split_at(place.end).0.split_at(place.start)
 }
 
 /// Adds the missing accept rules as `iptables-nft` 1.8.9 to 1.8.13 writes them, and returns their texts. The
@@ -80,9 +83,7 @@ fn insert_nft(netfilter: &Netlink, names: &Names, family: IpFamily, need: Need) 
     if need == Need::IfPresent && !rules.iter().any(contains_our_comment) {
         return Ok(Vec::new());
     }
-    let targets = DOCKER_JUMPS.map(|chain| format!("{chain}\0"));
-    let (before, after) =
-        split_after_docker(&rules, |rule| targets.iter().any(|target| contains(rule, target)));
+    let (before, in_place) = split_at_place(&rules, Role::of_object);
 
     let mut batch = Batch::new();
     let mut changed = Vec::new();
@@ -92,14 +93,19 @@ fn insert_nft(netfilter: &Netlink, names: &Names, family: IpFamily, need: Need) 
             rule = device.add_to(rule);
         }
         let rule = rule.iptables_accept(COMMENT).object(family.into(), IPTABLES_TABLE, IPTABLES_FORWARD);
-        if after.iter().any(|found| rule.is_covered_by(found)) {
+        if in_place.iter().any(|found| rule.is_covered_by(found)) {
             continue;
         }
         match before.last() {
-            Some(jump) => batch.insert_rule_after(&rule, jump),
+            Some(previous) => batch.insert_rule_after(&rule, previous),
             None => batch.insert_rule(&rule),
         }
-        changed.push(format!("{} -I FORWARD {} -j ACCEPT", nft_program(family), as_arguments(&devices)));
+        changed.push(format!(
+            "{} -I FORWARD {} {} -j ACCEPT",
+            nft_program(family),
+            before.len() + 1,
+            as_arguments(&devices)
+        ));
     }
     for misplaced in before.iter().filter(|rule| contains_our_comment(rule)) {
         batch.delete_rule(misplaced);
@@ -220,13 +226,9 @@ fn our_rules(netfilter: &Netlink, family: IpFamily) -> io::Result<Vec<Object>> {
     Ok(rules)
 }
 
+/// Searches all bytes of a rule for the comment, which the versions of iptables store in different ways.
 fn contains_our_comment(rule: &Object) -> bool {
-    contains(rule, COMMENT)
-}
-
-/// Searches all bytes of a rule for a text, so that the rule's expressions need not be decoded.
-fn contains(rule: &Object, text: &str) -> bool {
-    rule.attributes.windows(text.len()).any(|bytes| bytes == text.as_bytes())
+    rule.attributes.windows(COMMENT.len()).any(|bytes| bytes == COMMENT.as_bytes())
 }
 
 /// Adds the missing accept rules with a `program` like `iptables-legacy`, one by one, and notes them in `added`. Then
@@ -240,24 +242,23 @@ fn insert_legacy(program: &str, names: &Names, need: Need, added: &mut Vec<Strin
         }
         result => result?,
     };
-    let rules: Vec<_> = listed.lines().filter_map(|line| line.trim_end().strip_prefix("-A ")).collect();
-    if need == Need::IfPresent && !rules.iter().any(|rule| has_our_comment(rule)) {
+    let rules: Vec<_> = listed.lines().filter_map(ListedRule::parse).collect();
+    if need == Need::IfPresent && !rules.iter().any(|rule| has_our_comment(rule.line)) {
         return Ok(());
     }
-    let targets = DOCKER_JUMPS.map(|chain| format!(" {chain}"));
-    let (before, after) =
-        split_after_docker(&rules, |rule| targets.iter().any(|target| rule.ends_with(target)));
+    let (before, in_place) = split_at_place(&rules, Role::of_listed);
 
     for devices in accepted_devices(names) {
         let options = format!("{} -m comment --comment {COMMENT} -j ACCEPT", as_arguments(&devices));
-        if !after.contains(&format!("{IPTABLES_FORWARD} {options}").as_str()) {
+        let line = format!("-A {IPTABLES_FORWARD} {options}");
+        if !in_place.iter().any(|rule| rule.line == line) {
             let rule = format!("{IPTABLES_FORWARD} {} {options}", before.len() + 1);
             run(program, Operation::Insert(&rule))?;
             added.push(format!("{program} -I {rule}"));
         }
     }
-    for misplaced in before.iter().filter(|rule| has_our_comment(rule)) {
-        run(program, Operation::Delete(misplaced))?;
+    for misplaced in before.iter().filter(|rule| has_our_comment(rule.line)) {
+        run(program, Operation::Delete(misplaced.line.trim_start_matches("-A ")))?;
     }
     Ok(())
 }
@@ -338,29 +339,6 @@ fn removable_legacy_rules(family: IpFamily) -> Vec<String> {
 
     let own_lines = listed.lines().filter(|line| has_our_comment(line));
     own_lines.map(|line| line.trim_start_matches("-A ").trim_end().to_owned()).collect()
-}
-
-/// Returns the first rule in DOCKER-USER that denies packets, if `chain` is FORWARD of a variant of iptables.
-pub(crate) fn denial_in_docker_user(chain: &ForeignChain) -> Option<String> {
-    if !is_iptables_forward(chain, chain.family) {
-        return None;
-    }
-    // The command fails on a host without Docker.
-    let listed = run(chain.program(), Operation::ListChain(DOCKER_USER)).ok()?;
-    listed.lines().find(|rule| rule.contains(" -j DROP") || rule.contains(" -j REJECT")).map(str::to_owned)
-}
-
-/// Returns the output of `iptables -S`, if the chain may have the agent's accept rules.
-pub(crate) fn list_if_has_accepts(netfilter: &Netlink, chain: &ForeignChain) -> io::Result<Option<String>> {
-    if !chain.is_iptables() {
-        return Ok(None);
-    }
-    // Netlink shows the rules of `iptables-nft`, which saves starting that program for nothing.
-    let lacks_accepts = !chain.is_legacy() && our_rules(netfilter, chain.family)?.is_empty();
-    if lacks_accepts {
-        return Ok(None);
-    }
-    run(chain.program(), Operation::ListAll).map(Some)
 }
 
 #[cfg(test)]

@@ -9,7 +9,6 @@ use std::fmt;
 use std::ops::RangeInclusive;
 
 use weave_proto::{Cidr, Names};
-use weave_reporting::notes::HOW_TO_SET;
 
 use super::foreign::{ForeignChain, Manager};
 use super::programs::DOCKER_USER;
@@ -38,8 +37,20 @@ pub struct Blockage {
     pub names: &'static Names,
     /// The chains of which one drops the packets.
     pub suspects: Vec<ForeignChain>,
-    /// A rule in DOCKER-USER that denies packets, as `iptables -S` shows it. It precedes the agent's accept rules.
-    pub docker_user_rule: Option<String>,
+    /// The operator's rule that drops the packets, if it is known.
+    pub denial: Option<Denial>,
+}
+
+/// A rule of iptables that denies packets.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Denial {
+    /// The variant of iptables.
+    pub(super) program: &'static str,
+    /// The rule, as `iptables -S` shows it.
+    pub(super) rule: String,
+    pub(super) chain: String,
+    /// Its number in the chain, from 1.
+    pub(super) position: usize,
 }
 
 impl Blockage {
@@ -63,22 +74,21 @@ impl Blockage {
 
     /// Says what helps. Commands are in backticks.
     pub fn remedy(&self) -> String {
+        if let Some(denial) = &self.denial {
+            return self.exemption(denial);
+        }
         let range = self.range;
         let mut text = match self.traffic {
             Traffic::Forwarded | Traffic::ToOutside => {
-                format!("accept connections from {range} there, and the replies to them")
+                format!(
+                    "accept connections from {range} there, and the replies to them, before any rule that denies them"
+                )
             }
-            Traffic::BetweenPods => format!("accept connections within {range} there"),
+            Traffic::BetweenPods => {
+                format!("accept connections within {range} there, before any rule that denies them")
+            }
             Traffic::Dns => format!("accept UDP and TCP from {range} to port 53 there"),
         };
-
-        if let Some(rule) = &self.docker_user_rule {
-            let program = if range.first().is_ipv4() { "iptables" } else { "ip6tables" };
-            text += &format!(
-                ". The rule \"{rule}\" comes first. To exempt pods from it, run `{program} -I {DOCKER_USER} -s {range} -j RETURN; \
-                 {program} -I {DOCKER_USER} -d {range} -m conntrack --ctstate RELATED,ESTABLISHED -j RETURN`"
-            );
-        }
 
         let managers: BTreeSet<_> = self.suspects.iter().filter_map(ForeignChain::manager).collect();
         for manager in managers {
@@ -88,6 +98,29 @@ impl Blockage {
             };
         }
         text
+    }
+
+    /// Says how to exempt pods from one rule. The rules before it keep applying to them.
+    fn exemption(&self, Denial { program, rule, chain, position }: &Denial) -> String {
+        let cause = format!("the rule \"{rule}\" denies them");
+        if chain.starts_with("ufw") {
+            return format!(
+                "{cause}. If that is not intended, delete it: `ufw status numbered` shows its number"
+            );
+        }
+        let range = self.range;
+        let insert = format!("{program} -I {chain} {position}");
+        // Docker's own rules follow that chain, and must still apply.
+        let target = if chain == DOCKER_USER { "RETURN" } else { "ACCEPT" };
+        let commands = if self.traffic == Traffic::BetweenPods {
+            format!("{insert} -s {range} -d {range} -j {target}")
+        } else {
+            format!(
+                "{insert} -s {range} -j {target}; \
+                 {insert} -d {range} -m conntrack --ctstate RELATED,ESTABLISHED -j {target}"
+            )
+        };
+        format!("{cause}. To exempt pods from it and from the rules after it, run `{commands}`")
     }
 
     fn ufw_command(&self) -> String {
@@ -205,16 +238,4 @@ pub fn open_ports_command(
         }
         None => format!("nft insert rule {table_family} {table} {name} {protocol} dport {with_dash} accept"),
     }
-}
-
-/// Returns the warning that the agent's accept rules precede `rule`. Without them, the firewall would cause
-/// the `blockages`.
-pub(crate) fn override_warning(rule: &str, blockages: &[Blockage]) -> String {
-    let remedies: Vec<_> = blockages.iter().map(Blockage::remedy).collect();
-    format!(
-        "the agent's rules weave-forward-accept let packets of pods pass before the firewall's rule \"{rule}\" can deny them. To \
-         let it hold, keep it first, and {}. Accept published ports, too. Then set \
-         `WEAVE_FORWARD_ACCEPT=never` {HOW_TO_SET}",
-        remedies.join(". Also ")
-    )
 }

@@ -22,7 +22,7 @@ use super::elements::TABLE;
 use super::iptables::{IPTABLES_FORWARD, IPTABLES_INPUT, IPTABLES_TABLE};
 pub use super::iptables::{legacy_accepts_all, legacy_program, nft_program};
 use super::iptables_legacy::{self, LegacyRule};
-use super::programs::{FIREWALLD_TABLE, is_generated, ufw_chain};
+use super::programs::{FIREWALLD_CHAIN, FIREWALLD_TABLE, is_generated, ufw_chain};
 
 /// A chain of another program that packets pass.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -114,14 +114,14 @@ impl ForeignChain {
                 return None;
             }
         };
-        let has_ufw = found.table.iter().any(|rule| rule.chain.as_deref() == Some(ufw_chain(family)));
+        let has_chain = |name: &str| found.table.iter().any(|rule| rule.chain.as_deref() == Some(name));
         Some(Self {
             family,
             backend: Backend::Legacy { rules_hash: Some(hash_of_operators_rules(&found.table)) },
             table: IPTABLES_TABLE.to_owned(),
             chain: hook.iptables_chain().to_owned(),
             hook,
-            manager: if has_ufw { Some(Manager::Ufw) } else { None },
+            manager: manager_of_iptables(family, has_chain),
             drops_by_policy: found.drops_by_policy,
             size: Some(found.size),
         })
@@ -284,15 +284,25 @@ fn manager_of(table: &str, family: IpFamily, all_chains: &[Object]) -> Option<Ma
     if table == FIREWALLD_TABLE {
         return Some(Manager::Firewalld);
     }
-    let mut of_table = all_chains.iter().filter(|chain| chain.text(NFTA_CHAIN_TABLE) == table);
-    let has_ufw = of_table.any(|chain| chain.name() == ufw_chain(family));
-    if has_ufw { Some(Manager::Ufw) } else { None }
+    manager_of_iptables(family, |name| {
+        all_chains.iter().any(|chain| chain.text(NFTA_CHAIN_TABLE) == table && chain.name() == name)
+    })
 }
 
-fn read_number(attributes: &[u8], kind: u16) -> Option<u32> {
+fn manager_of_iptables(family: IpFamily, has_chain: impl Fn(&str) -> bool) -> Option<Manager> {
+    if has_chain(ufw_chain(family)) {
+        Some(Manager::Ufw)
+    } else if has_chain(FIREWALLD_CHAIN) {
+        Some(Manager::Firewalld)
+    } else {
+        None
+    }
+}
+
+pub(super) fn read_number(attributes: &[u8], kind: u16) -> Option<u32> {
     attribute(attributes, kind)?.try_into().ok().map(u32::from_be_bytes)
 }
 
-fn read_text(attributes: &[u8], kind: u16) -> Option<String> {
+pub(super) fn read_text(attributes: &[u8], kind: u16) -> Option<String> {
     Some(String::from_utf8_lossy(attribute(attributes, kind)?).trim_end_matches('\0').to_owned())
 }

@@ -69,12 +69,7 @@ impl Findings {
 
     /// Returns the blockage that a loss of these packets would mean, with the chains that can drop them. `None`
     /// if none can.
-    pub(super) fn possible_blockage(
-        &self,
-        spec: &NodeSpec,
-        range: Cidr,
-        traffic: Traffic,
-    ) -> Option<Blockage> {
+    fn possible_blockage(&self, spec: &NodeSpec, range: Cidr, traffic: Traffic) -> Option<Blockage> {
         let family = IpFamily::of(range.first());
         let hook = if traffic == Traffic::Dns { FilterHook::Input } else { FilterHook::Forward };
         let passed = self.chains.iter().filter(|chain| chain.family == family && chain.hook == hook);
@@ -82,7 +77,7 @@ impl Findings {
         if suspects.is_empty() {
             None
         } else {
-            Some(Blockage { traffic, range, names: spec.options.names, suspects, docker_user_rule: None })
+            Some(Blockage { traffic, range, names: spec.options.names, suspects, denial: None })
         }
     }
 }

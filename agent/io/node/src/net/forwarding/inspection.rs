@@ -8,10 +8,9 @@ use weave_proto::Cidr;
 
 use super::findings::Findings;
 use crate::firewall::accept_rules::Need;
-use crate::firewall::advice::{self, Blockage, Traffic};
+use crate::firewall::advice::Traffic;
 use crate::firewall::foreign::{self, ForeignChain};
-use crate::firewall::overridden::overridden_rule;
-use crate::firewall::{Verdict, accept_rules};
+use crate::firewall::{Verdict, accept_rules, denial};
 use crate::net::error::NetError;
 use crate::net::forward_probe;
 use crate::net::kernel::Kernel;
@@ -38,9 +37,8 @@ pub(super) fn inspect_and_repair(
     }
 
     for blockage in findings.blockages.iter_mut().filter(|blockage| blockage.traffic != Traffic::Dns) {
-        blockage.docker_user_rule = blockage.suspects.iter().find_map(accept_rules::denial_in_docker_user);
+        blockage.denial = denial::find(blockage);
     }
-    findings.warnings.extend(override_warning(kernel, spec, &findings));
     findings.warnings.extend(findings.blockages.iter().map(ToString::to_string));
     findings
 }
@@ -59,8 +57,8 @@ fn inspect_range(
 
     let mut verdicts = forward_probe::probe(kernel, spec, family)?;
     if spec.options.forward_accept == ForwardAccept::Auto {
-        // A firewall that drops only packets between pods does so by an explicit rule of the operator. Accept
-        // rules would override it, so they are added only if packets to other networks are dropped.
+        // A firewall that lets pods reach other networks, but not each other, has rules of the operator about pods. It
+        // gets no accept rules.
         let need = if verdicts.to_outside == Verdict::Dropped { Need::Proven } else { Need::IfPresent };
         let has_added = add_accept_rules(kernel, family, need, findings);
         if has_added {
@@ -83,17 +81,6 @@ fn remove_accept_rules(kernel: &Kernel) -> io::Result<()> {
     removal.first_error.map_or(Ok(()), Err)
 }
 
-/// Returns a warning if the agent's accept rules override a rule of the operator.
-fn override_warning(kernel: &Kernel, spec: &NodeSpec, findings: &Findings) -> Option<String> {
-    // What the chains could drop without the accept rules.
-    let mut prevented = Vec::new();
-    for range in spec.pod_ranges() {
-        prevented.extend(findings.possible_blockage(spec, range, Traffic::Forwarded));
-    }
-    let rule = prevented.iter().find_map(|blockage| find_overridden_rule(kernel, blockage))?;
-    Some(advice::override_warning(&rule, &prevented))
-}
-
 /// Returns the chains of other programs that forwarded packets and queries to the agent's DNS server pass.
 pub(super) fn foreign_chains(kernel: &Kernel) -> Result<Vec<ForeignChain>, KernelError> {
     let mut chains = Vec::new();
@@ -104,22 +91,6 @@ pub(super) fn foreign_chains(kernel: &Kernel) -> Result<Vec<ForeignChain>, Kerne
         chains.extend(foreign::input_chains(&kernel.netfilter)?);
     }
     Ok(chains)
-}
-
-/// Returns a rule of the operator that is overridden by the accept rules which prevent the `blockage`.
-fn find_overridden_rule(kernel: &Kernel, blockage: &Blockage) -> Option<String> {
-    for chain in &blockage.suspects {
-        match accept_rules::list_if_has_accepts(&kernel.netfilter, chain) {
-            Ok(Some(listing)) => {
-                if let Some(rule) = overridden_rule(&listing, blockage.names, blockage.range) {
-                    return Some(rule.to_owned());
-                }
-            }
-            Ok(None) => {}
-            Err(error) => tracing::debug!(%error, "cannot list the rules of iptables"),
-        }
-    }
-    None
 }
 
 /// Adds the missing accept rules to the chains that belong to iptables, and warns of a failure. Returns whether it has

@@ -146,22 +146,47 @@ fn the_warning_about_firewalld_has_the_remedy() {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn overridden_rule_is_named_in_both_variants_of_iptables() {
+fn deny_rules_hold_wherever_the_operator_adds_them() {
     let _lab = lab();
     for iptables in ["iptables-nft", "iptables-legacy"] {
         let prepare = |host: &Host| {
-            for change in ["-P FORWARD DROP", "-N ufw-user-input", "-N office", "-A FORWARD -j office"] {
+            for change in [
+                // As an agent of 0.6.0 has left it.
+                "-A FORWARD -i weave -m comment --comment weave-forward-accept -j ACCEPT",
+                "-A FORWARD -d 10.33.0.3 -p icmp --icmp-type echo-request -j DROP",
+                "-A FORWARD -j LOG",
+                "-A FORWARD -m comment --comment default -j REJECT",
+            ] {
                 host.run(&format!("{iptables} {change}"));
             }
         };
-        let (host, node, _one, _two) = host_with_two_pods(prepare, spec(1));
+        let (host, node, one, two) = host_with_two_pods(prepare, spec(1));
+        let run = |change: &str| host.run(&format!("{iptables} -w {change}"));
+        let wait_targets = |expected: &str| {
+            let targets = || {
+                let listed = run("-S FORWARD");
+                let targets = listed.lines().filter_map(|line| line.split(" -j ").nth(1)?.split(' ').next());
+                targets.collect::<Vec<_>>().join(" ").replace(&["ACCEPT"; 5].join(" "), "OURS")
+            };
+            until(&format!("{iptables} has {expected}"), targets, |seen| seen == expected);
+        };
+        wait_targets("DROP OURS LOG REJECT");
+        assert_eq!(one.try_ping("10.33.0.3"), Ping::Silence);
+        assert!(two.ping("10.33.0.2"));
+
+        run("-P FORWARD DROP");
+        run("-D FORWARD -m comment --comment default -j REJECT");
+        run("-A FORWARD -d 10.33.0.2 -p icmp --icmp-type echo-request -j DROP");
+        wait_targets("DROP LOG DROP OURS");
+        assert_eq!(two.try_ping("10.33.0.2"), Ping::Silence);
+        assert_eq!(node.health().foreign_firewall.concat(), "");
+
+        run("-I FORWARD -j DROP");
         let warning = || node.health().foreign_firewall.concat();
-        assert_eq!(warning(), "");
-        host.run(&format!("{iptables} -A office -d 203.0.113.2 -j DROP"));
-        until("the rule is named", warning, |seen| seen.contains("-A office -d 203.0.113.2/32 -j DROP"));
-        assert!(warning().contains("`ufw route allow from 10.32.0.0/12`"), "{}", warning());
-        host.run(&format!("{iptables} -F office"));
-        until("the warning ends", warning, String::is_empty);
+        until("the rule is named", warning, |seen| seen.contains("\"-A FORWARD -j DROP\" denies"));
+        wait_targets("DROP DROP LOG DROP OURS");
+        host.shell(warning().split('`').nth(1).unwrap());
+        assert!(one.ping("10.33.0.3"));
     }
 }
 
@@ -178,11 +203,11 @@ fn rule_that_replaces_one_of_equal_size_is_noticed() {
         let (host, node, _one, _two) = host_with_two_pods(prepare, spec(1));
         // The first change could meet a probe that is due anyway.
         for _ in 0..2 {
-            host.run(&format!("{iptables} -R office 1 -d 203.0.113.2 -j DROP"));
+            host.run(&format!("{iptables} -R office 1 -s 10.0.0.0/8 -j DROP"));
             until(
                 "the rule is named",
                 || node.health().foreign_firewall.concat(),
-                |seen| seen.contains("203.0.113.2"),
+                |seen| seen.contains("-A office -s 10.0.0.0/8 -j DROP"),
             );
             host.run(&format!("{iptables} -R office 1 -j RETURN"));
             until("the warning ends", || node.health().foreign_firewall, Vec::is_empty);
