@@ -1,7 +1,7 @@
 //! Reads the routes through other nodes from their ConfigMap, and finds the peers of their exit nodes.
 //!
 //! Agents can neither create nor change the ConfigMap. A cluster without it has no routes. While it has an
-//! error, the last good routes stay.
+//! error, the last good routes stay. That includes a ConfigMap without a list, which a failed template leaves.
 
 use std::time::Duration;
 
@@ -44,6 +44,10 @@ struct WrittenRoute {
 enum ContentError {
     #[error("its only key must be {KEY}, not {0}")]
     OtherKey(String),
+    #[error(
+        "its key {KEY} is missing or empty: to remove all routes, write [] there, or delete the ConfigMap"
+    )]
+    NoList,
     #[error("{0}")]
     Syntax(String),
     #[error(transparent)]
@@ -119,19 +123,21 @@ fn parse(
     found: Option<&ConfigMap>,
     pod_cidrs: impl IntoIterator<Item = Cidr>,
 ) -> Result<RouteList, ContentError> {
-    let data = found.and_then(|found| found.data.as_ref());
+    let Some(found) = found else { return Ok(RouteList::default()) };
+    let data = found.data.as_ref();
     if let Some(key) = data.into_iter().flat_map(|data| data.keys()).find(|key| *key != KEY) {
         return Err(ContentError::OtherKey(key.clone()));
     }
-    let Some(text) = data.and_then(|data| data.get(KEY)) else { return Ok(RouteList::default()) };
+    let text = data.and_then(|data| data.get(KEY)).ok_or(ContentError::NoList)?;
 
     // The error's further lines draw the place in the text.
     let written: Option<Vec<WrittenRoute>> = serde_saphyr::from_str(text)
         .map_err(|error| ContentError::Syntax(error.to_string().lines().take(1).collect()))?;
-    let routes = written.into_iter().flatten().map(|WrittenRoute { to, via, from, except }| {
-        let via = via.into_iter().map(|node| ExitNode { node, peer: None }).collect();
-        Route { to, via, from, except }
-    });
+    let routes =
+        written.ok_or(ContentError::NoList)?.into_iter().map(|WrittenRoute { to, via, from, except }| {
+            let via = via.into_iter().map(|node| ExitNode { node, peer: None }).collect();
+            Route { to, via, from, except }
+        });
     let routes = RouteList::new(routes.collect())?;
     routes.check_pod_cidrs(pod_cidrs)?;
     Ok(routes)
@@ -158,11 +164,12 @@ mod tests {
     }
 
     #[test]
-    fn missing_or_empty_config_map_has_no_routes() {
+    fn only_deletion_or_an_empty_list_removes_all_routes() {
         assert!(parse(None, []).unwrap().is_empty());
-        assert!(parse(Some(&ConfigMap::default()), []).unwrap().is_empty());
-        for text in ["", "[]", "# none\n"] {
-            assert_eq!(parsed(KEY, text), Ok(RouteList::default()), "{text:?}");
+        assert_eq!(parsed(KEY, "[]"), Ok(RouteList::default()));
+        assert!(matches!(parse(Some(&ConfigMap::default()), []), Err(ContentError::NoList)));
+        for text in ["", "null", "# none\n"] {
+            assert_eq!(parsed(KEY, text), Err(ContentError::NoList.to_string()), "{text:?}");
         }
     }
 
