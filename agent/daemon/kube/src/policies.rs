@@ -173,7 +173,7 @@ impl<'a> PolicyFeed<'a> {
             match availability {
                 Availability::Served(_) => {}
                 Availability::Absent => self.cluster_policy_sink().apply(Update::All(BTreeMap::new())).await,
-                Availability::Unreadable => {
+                Availability::Withdrawn | Availability::Unreadable => {
                     // The last known policies still select pods.
                     self.kinds_in_use.send_if_modified(|kinds| kinds.insert(Source::ClusterNetworkPolicies));
                     self.send_policies(Change::UnreadableClusterNetworkPolicies).await;

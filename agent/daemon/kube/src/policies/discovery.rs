@@ -16,25 +16,24 @@ use crate::api::{self, ApiBackoff, ApiError, ApiErrorKind, random_delay};
 /// The predecessors of ClusterNetworkPolicy, which the agent does not enforce.
 const UNSUPPORTED_PLURALS: [&str; 2] = ["adminnetworkpolicies", "baselineadminnetworkpolicies"];
 
+const WITHDRAWN: &str = "the API server no longer serves ClusterNetworkPolicies, so the last known ones stay in force: \
+                         apply their CustomResourceDefinition again, also if you want to remove them";
+
 impl PolicyFeed<'_> {
     /// Returns whether the cluster has ClusterNetworkPolicies, as soon as this differs from `last`.
-    ///
-    /// An API server that starts may omit the kind for a moment. So known policies are dropped only after two
-    /// such answers in a row.
     pub(super) async fn wait_for_discovery(&self, last: Option<Availability>) -> Availability {
-        let mut was_absent = false;
         loop {
-            let Discovery { availability, warning } = self.discover_with_retries().await;
+            let Discovery { mut availability, mut warnings } = self.discover_with_retries().await;
+            if availability == Availability::Absent && self.knows_cluster_policies(last).await {
+                availability = Availability::Withdrawn;
+                warnings.insert(WITHDRAWN.to_owned());
+            }
+            let warning = if warnings.is_empty() { None } else { Some(Vec::from_iter(warnings).join("; ")) };
             self.notes.set(ProblemKind::UnsupportedPolicies, warning);
 
-            let is_absent = availability == Availability::Absent;
             if Some(availability) != last {
-                let needs_second_answer = is_absent && !was_absent && self.knows_cluster_policies().await;
-                if !needs_second_answer {
-                    return availability;
-                }
+                return availability;
             }
-            was_absent = is_absent;
             sleep(self.discovery_interval + random_delay(self.discovery_interval)).await;
         }
     }
@@ -53,9 +52,15 @@ impl PolicyFeed<'_> {
     }
 
     /// Returns whether ClusterNetworkPolicies are in force, also those that the last run has saved.
-    async fn knows_cluster_policies(&self) -> bool {
-        let is_listed = self.kinds_in_use.borrow().contains(&Source::ClusterNetworkPolicies);
-        is_listed || self.engine.read(has_cluster_policy).await == Some(true)
+    async fn knows_cluster_policies(&self, last: Option<Availability>) -> bool {
+        match last {
+            Some(Availability::Served(_)) => {
+                self.kinds_in_use.borrow().contains(&Source::ClusterNetworkPolicies)
+            }
+            Some(Availability::Withdrawn) => true,
+            Some(Availability::Absent) => false,
+            Some(Availability::Unreadable) | None => self.engine.read(has_cluster_policy).await == Some(true),
+        }
     }
 }
 
@@ -69,6 +74,9 @@ fn has_cluster_policy(compiler: &Compiler) -> bool {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Availability {
     Absent,
+    /// Absent, although the agent has not seen the deletion of its policies. The definition may serve no version
+    /// for a while, and an API server that starts may omit it.
+    Withdrawn,
     /// Only in versions that the agent cannot read.
     Unreadable,
     Served(Version),
@@ -77,8 +85,8 @@ pub(super) enum Availability {
 /// The kinds of cluster-wide policies that the API server has.
 struct Discovery {
     availability: Availability,
-    /// Set if there are policies that the agent does not enforce.
-    warning: Option<String>,
+    /// The policies that the agent does not enforce, or cannot update.
+    warnings: BTreeSet<String>,
 }
 
 /// Asks the API server which kinds of cluster-wide policies it has.
@@ -114,8 +122,7 @@ async fn discover(client: &Client) -> Result<Discovery, ApiError> {
             Version::ALL.map(Version::name).join(" or ")
         ));
     }
-    let warning = if warnings.is_empty() { None } else { Some(Vec::from_iter(warnings).join("; ")) };
-    Ok(Discovery { availability, warning })
+    Ok(Discovery { availability, warnings })
 }
 
 /// Looks for an object of a kind that the agent does not enforce. Returns a warning if there is one, or if

@@ -254,7 +254,13 @@ async fn cluster_policies_are_watched_while_the_cluster_has_their_kind() {
         panic!("no policy")
     };
     assert!(policies.contains_key(&ObjectName::new("", "all")));
+
+    // The policy outlasts its definition, until the API server lists the kind without it.
     feed.set_response(DISCOVERY, (404, json!({ "kind": "Status", "code": 404 })));
+    assert_eq!(feed.next_of_any_size().await, Change::UnreadableClusterNetworkPolicies);
+    feed.wait_for_note(ProblemKind::UnsupportedPolicies, "no longer serves").await;
+    feed.set_response(CLUSTER_POLICIES, list(&[]));
+    feed.set_response(DISCOVERY, discovered());
     assert_eq!(feed.next_of_any_size().await, Change::ClusterNetworkPolicies(Update::All(BTreeMap::new())));
 }
 
@@ -299,7 +305,8 @@ async fn single_answers_without_the_kind_lift_no_cluster_policy() {
         while count_lists(&server, "/apis ") < answers + 5 {
             sleep(Duration::from_millis(10)).await;
         }
-        std::iter::from_fn(|| changes.try_recv().ok()).find(is_cluster_list)
+        std::iter::from_fn(|| changes.try_recv().ok())
+            .find(|change| is_cluster_list(change) && is_empty(change))
     };
     assert_eq!(timeout(deadline(), lifted).await.unwrap(), None);
 }
