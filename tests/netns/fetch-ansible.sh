@@ -9,9 +9,9 @@ set -euo pipefail
 export PATH="$PATH:/usr/sbin:/sbin" LC_ALL=C DEBIAN_FRONTEND=noninteractive
 . "$(dirname "${BASH_SOURCE[0]}")/debian.sh"
 
-open_cache weave-ansible-trixie "$@"
+NEEDS=root/usr/sbin/nft open_cache weave-ansible-trixie "$@"
 unpack trixie "$cache" base-files bash dash coreutils diffutils findutils grep sed mount util-linux libc-bin dpkg netbase iproute2 procps \
-    hostname systemd dbus apt python3-apt curl openssh-server openssh-client sudo ansible-core cloud-init
+    hostname systemd dbus apt python3-apt curl openssh-server openssh-client sudo ansible-core cloud-init nftables
 cd "$cache/root"
 
 # The following steps replace the scripts that dpkg runs at an installation.

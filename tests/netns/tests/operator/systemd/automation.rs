@@ -375,6 +375,7 @@ fn long_cloud_init_joins_machines_with_one_invitation() {
             let worker = boot_with_user_data(lab, name, &packages, [&url, &checksum, token])?;
             let output = || worker.run("cat /var/log/cloud-init-output.log").unwrap_or_default();
             worker.run(page_line("cloud-init status")?).with_context(output)?;
+            worker.run("nft list table inet block_metadata")?;
             machines.push(worker);
         }
         ensure_mesh(&machines)?;
