@@ -47,6 +47,11 @@ pub(crate) fn follow(machines: &mut [Machine], page: &str) -> Result<()> {
                 let invitation: String = invitations.pop().context("the node has no invitation")?;
                 machine.join(line, &invitation)?;
             }
+        } else if line.starts_with("weave reset") {
+            // The admin node is the last.
+            for machine in machines.iter().rev() {
+                eventually(line, || machine.run(line))?;
+            }
         } else {
             for machine in &*machines {
                 // The agents need a moment to start and to connect.
