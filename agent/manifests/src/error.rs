@@ -13,6 +13,11 @@ pub(super) enum ObjectError {
     UnknownKind { kind: String, expected: &'static str },
     #[error("unknown apiVersion {version:?}: write {expected}")]
     UnknownVersion { version: String, expected: &'static str },
+    #[error(
+        "weave does not enforce this kind of policy: write it as a NetworkPolicy or ClusterNetworkPolicy of Kubernetes, or \
+         remove it"
+    )]
+    Unenforced,
     #[error("metadata.name is missing")]
     NoName,
     #[error("metadata.namespace: {0:?} may have only small letters, digits and hyphens")]

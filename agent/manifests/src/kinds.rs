@@ -24,6 +24,9 @@ pub(super) enum Handling {
     /// Handle each of its items.
     List,
     Read(ObjectKind),
+    /// The object is a network policy that weave does not enforce. Skipping it would leave open what the
+    /// operator has closed.
+    Unenforced,
     /// Skip the object, and print this reason.
     Note(&'static str),
     /// Skip the object, which has no effect on connections.
@@ -265,9 +268,11 @@ pub(super) fn resembles_object(document: &Value) -> bool {
         || document["items"].as_array().is_some_and(|items| items.iter().any(resembles_object))
 }
 
-/// Returns the note for an object of a kind that is not read, or [`Handling::Ignore`] if it needs none.
+/// Returns what to do with an object of a kind that is not read.
 fn skipped(object: &Value, kind: &str, api_version: Option<ApiVersion<'_>>) -> Handling {
-    if resembles_policy(object, kind) || ["AuthorizationPolicy", "EgressFirewall"].contains(&kind) {
+    if item_kind(kind).ends_with("NetworkPolicy") {
+        Handling::Unenforced
+    } else if resembles_policy(object, kind) || ["AuthorizationPolicy", "EgressFirewall"].contains(&kind) {
         FOREIGN_POLICY
     } else if contains_policy(object) {
         Handling::Note("an object with a policy in it")

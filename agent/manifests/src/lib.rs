@@ -91,7 +91,7 @@ impl Manifests {
         folder: &Path,
         being_written: &BTreeSet<PathBuf>,
     ) -> (Self, BTreeMap<PathBuf, Gap>) {
-        let mut reader = Reader::default();
+        let mut reader = Reader::for_folder();
         let mut gaps = BTreeMap::new();
         files::walk(folder, &mut BTreeSet::new(), &mut |file, found| {
             if being_written.contains(file) {

@@ -38,20 +38,23 @@ struct StoredObject {
     file: PathBuf,
 }
 
-/// How to report a mistake that earlier releases have accepted.
-#[derive(Clone, Copy, Default)]
-enum Strictness {
-    /// As a note. The manifests may be in force already, and must stay so after an upgrade.
+/// Where the manifests come from. That decides whether a mistake that earlier releases have accepted is an
+/// error or a note.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Origin {
+    /// They may be in force already, and must stay so after an upgrade.
     #[default]
-    Compatible,
-    /// As an error.
-    Strict,
+    Stored,
+    /// The folder of an agent. After an error, its last good policies stay in force.
+    Folder,
+    /// The operator checks them, or is about to apply them.
+    New,
 }
 
 /// The state while files are read.
 #[derive(Default)]
 pub(super) struct Reader {
-    strictness: Strictness,
+    origin: Origin,
     /// The errors and notes so far. [`Self::finish`] adds the objects.
     manifests: Manifests,
     /// The policies in backups and hidden files.
@@ -62,7 +65,11 @@ pub(super) struct Reader {
 impl Reader {
     /// Returns a reader for manifests that the operator checks or is about to apply.
     pub(super) fn for_new_manifests() -> Self {
-        Self { strictness: Strictness::Strict, ..Self::default() }
+        Self { origin: Origin::New, ..Self::default() }
+    }
+
+    pub(super) fn for_folder() -> Self {
+        Self { origin: Origin::Folder, ..Self::default() }
     }
 
     pub(super) fn add_found(&mut self, file: &Path, found: FoundFile) {
@@ -156,6 +163,11 @@ impl Reader {
         let read_as = match kinds::classify(&object, object_type)? {
             Handling::List => return self.add_list(file, object, object_type),
             Handling::Read(read_as) => Some(read_as),
+            Handling::Unenforced if self.origin == Origin::Stored => {
+                self.add_note(format!("{place}: {}", ObjectError::Unenforced));
+                None
+            }
+            Handling::Unenforced => return Err(ObjectError::Unenforced),
             Handling::Note(reason) => {
                 self.add_note(format!("{place}: skipped {reason}"));
                 None
@@ -205,9 +217,9 @@ impl Reader {
         if let Object::Policy(policy, problems) = &object {
             let in_file = |problem: &Problem| format!("{}: {problem}", file.display());
             self.manifests.errors.extend(problems.iter().map(in_file));
-            let messages = match self.strictness {
-                Strictness::Compatible => &mut self.manifests.notes,
-                Strictness::Strict => &mut self.manifests.errors,
+            let messages = match self.origin {
+                Origin::Stored | Origin::Folder => &mut self.manifests.notes,
+                Origin::New => &mut self.manifests.errors,
             };
             messages.extend(policy.empty_protocol_lists().iter().map(in_file));
         }

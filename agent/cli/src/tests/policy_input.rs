@@ -117,21 +117,30 @@ fn typo_in_a_workload_is_an_error_but_a_new_field_is_not() {
     }
 }
 
+fn foreign(version: &str, kind: &str) -> String {
+    POLICY.replace("networking.k8s.io/v1", version).replace("NetworkPolicy", kind)
+}
+
+#[test]
+fn network_policy_that_weave_does_not_enforce_is_refused() {
+    for (version, kind) in [
+        ("policy.networking.k8s.io/v1alpha1", "AdminNetworkPolicy"),
+        ("policy.networking.k8s.io/v1alpha1", "BaselineAdminNetworkPolicy"),
+        ("cilium.io/v2", "CiliumNetworkPolicy"),
+        ("projectcalico.org/v3", "NetworkPolicy"),
+        ("crd.antrea.io/v1beta1", "ClusterNetworkPolicy"),
+    ] {
+        let message = format!("{kind} shop/closed: weave does not enforce");
+        assert_answer(&ask("p.yaml", foreign(version, kind)), Exit::Usage, &message);
+    }
+}
+
 #[test]
 fn skipped_policy_is_named_in_a_note() {
-    let foreign =
-        |version, kind| POLICY.replace("networking.k8s.io/v1", version).replace("NetworkPolicy", kind);
     let nested =
         "{apiVersion: template.openshift.io/v1, kind: Template, objects: [{kind: NetworkPolicy, spec: {}}]}";
     for (name, text, message) in [
-        (
-            "p.yaml",
-            foreign("cilium.io/v2", "CiliumNetworkPolicy"),
-            "CiliumNetworkPolicy shop/closed: skipped",
-        ),
-        ("p.yaml", foreign("projectcalico.org/v3", "NetworkPolicy"), "does not enforce"),
-        ("p.yaml", foreign("crd.antrea.io/v1beta1", "ClusterNetworkPolicy"), "does not enforce"),
-        ("p.yaml", foreign("policy.networking.k8s.io/v1alpha1", "AdminNetworkPolicy"), "does not enforce"),
+        ("p.yaml", foreign("security.istio.io/v1", "AuthorizationPolicy"), "does not enforce"),
         ("p.yaml", nested.to_owned(), "Template: skipped an object with a policy in it"),
         ("p.yaml.txt", POLICY.to_owned(), "DIR/p.yaml.txt: skipped a file with a policy"),
         ("p.yaml", POLICY.replace("shop", "''"), "NetworkPolicy closed names no namespace"),
