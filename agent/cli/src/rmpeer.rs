@@ -10,17 +10,20 @@ use weave_status::peers::{locked_membership, split_lists};
 
 use super::client::{AgentClient, ClientError};
 use super::error::{CommandError, CommandResult, Exit};
-use super::terminal::{JsonArgs, Terminal};
+use super::terminal::{ConfirmArgs, JsonArgs, Terminal};
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
 pub(super) struct RmpeerArgs {
-    /// Has no effect: a removal always needs the signatures of the other peers
+    /// Also remove a peer whose node or containers still reply. These containers lose their network
     #[arg(long)]
     pub force: bool,
 
     /// The peers, by name or host name
     #[arg(value_name = "PEER", required = true)]
     pub peers: Vec<String>,
+
+    #[command(flatten)]
+    confirm: ConfirmArgs,
 
     #[command(flatten)]
     pub output: JsonArgs,
@@ -30,7 +33,8 @@ pub(super) const LONG_ABOUT: &str = "\
 Remove peers that will never return, and take over their addresses. Run it on one node only, and name all that are gone.
 
 Most of the other peers that own addresses must be connected. The oldest of them sign the removal when they have not \
-reached the removed peer for five seconds. It is final. A peer that others can reach is not removed. To remove a member \
+reached the removed peer for five seconds. It is final, so the command asks first. A peer that others can reach is not \
+removed, and without --force neither is one whose node or containers reply to a ping. To remove a member \
 that you no longer trust, use `weave revoke` in a locked mesh, and otherwise rotate the mesh secret first. \
 If a removed peer returns, it gives up its addresses and joins \
 as a new one.
@@ -41,17 +45,15 @@ pub(super) const EXAMPLES: &str = "\
 Examples:
   weave status ipam
   weave rmpeer node7
-  weave rmpeer 7a:3f:00:00:00:07";
+  weave rmpeer --yes 7a:3f:00:00:00:07";
 
 pub(super) fn run(agent: &AgentClient, args: &RmpeerArgs, terminal: &mut Terminal<'_>) -> CommandResult {
-    if args.force {
-        let note = "--force has no effect: a removal needs the signatures of the other peers";
-        writeln!(terminal.err, "note: {note}")?;
-    }
-
     let status = agent.status()?;
     let peers = split_lists(&status, &args.peers);
-    let (removals, unanswered) = partition_results(&peers, request_removals(agent, &peers));
+    let question =
+        format!("Remove {} for good? Containers that still run there lose their network.", peers.join(", "));
+    terminal.confirm(&question, args.confirm.yes)?;
+    let (removals, unanswered) = partition_results(&peers, request_removals(agent, &peers, args.force));
 
     // A removal cannot be undone, so each known result is printed, also if another request got no response.
     if args.output.json {
@@ -76,8 +78,8 @@ const PARALLEL_REMOVALS: usize = 24;
 
 /// Requests the removals in parallel batches, so that the other peers can sign a whole batch at once. If one
 /// is refused, the others are still removed. Returns the results in the order of `peers`.
-fn request_removals(agent: &AgentClient, peers: &[String]) -> Vec<Result<Done, ClientError>> {
-    let request = |peer: &String| agent.execute(&Request::RmPeer { peer: peer.clone() });
+fn request_removals(agent: &AgentClient, peers: &[String], force: bool) -> Vec<Result<Done, ClientError>> {
+    let request = |peer: &String| agent.execute(&Request::RmPeer { peer: peer.clone(), force });
     let mut results = Vec::new();
     for batch in peers.chunks(PARALLEL_REMOVALS) {
         std::thread::scope(|scope| {

@@ -306,12 +306,12 @@ fn weave_net_names_get_a_note_instead_of_a_suggestion() {
 #[test]
 fn rmpeer_continues_after_a_refusal() {
     let node = node();
-    let output = node.weave(&["rmpeer", "node3", "node2", "node8"]);
+    let output = node.weave(&["rmpeer", "--yes", "node3", "node2", "node8"]);
     assert_eq!(output.exit, Exit::Failed);
     assert_eq!(output.out, "349526 IPs taken over from node3\n");
     assert!(output.err.contains("cannot remove \"node2\": 7a:3f:00:00:00:02 is alive"), "{}", output.err);
     assert!(output.err.contains("cannot remove \"node8\": no peer is called \"node8\""), "{}", output.err);
-    let output = node.weave(&["rmpeer", "--json", "node3", "node8"]);
+    let output = node.weave(&["rmpeer", "--yes", "--json", "node3", "node8"]);
     let outcomes: serde_json::Value = serde_json::from_str(&output.out).unwrap();
     assert_eq!(outcomes[0]["done"]["message"], "349526 IPs taken over from node3");
     assert_eq!(outcomes[1]["failed"]["code"], "not-found");
@@ -319,10 +319,16 @@ fn rmpeer_continues_after_a_refusal() {
 }
 
 #[test]
-fn forced_rmpeer_removes_only_what_rmpeer_removes() {
-    let output = node().weave(&["rmpeer", "--force", "node3", "node2"]);
+fn rmpeer_needs_a_confirmation_even_with_force() {
+    let output = node().weave(&["rmpeer", "--force", "node3"]);
+    assert_eq!((output.exit, output.out.as_str()), (Exit::Usage, ""));
+    assert!(output.err.contains("add --yes"), "{}", output.err);
+}
+
+#[test]
+fn forced_rmpeer_removes_no_connected_peer() {
+    let output = node().weave(&["rmpeer", "--yes", "--force", "node3", "node2"]);
     assert_eq!((output.exit, output.out.as_str()), (Exit::Failed, "349526 IPs taken over from node3\n"));
-    assert!(output.err.starts_with("note: --force has no effect"), "{}", output.err);
 }
 
 #[test]

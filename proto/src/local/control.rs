@@ -61,6 +61,9 @@ pub enum Request {
     RmPeer {
         /// Its short name, or its host name if no other peer has the same.
         peer: String,
+        /// Whether to remove it even if its node or its containers still reply to pings.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        force: bool,
     },
     /// Returns the join token for a further node. It contains the cluster secret.
     Token {

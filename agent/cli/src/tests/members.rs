@@ -207,7 +207,7 @@ fn lists_show_absent_members_and_their_invitations() {
 
 #[test]
 fn rmpeer_says_that_the_node_stays_a_member() {
-    check(&locked_node(), "rmpeer node3", Exit::Done, &["stays a member", "`weave revoke NODE`"]);
+    check(&locked_node(), "rmpeer --yes node3", Exit::Done, &["stays a member", "`weave revoke NODE`"]);
 }
 
 #[test]

@@ -85,7 +85,7 @@ fn released_exit_statuses_keep_their_numbers() {
     let denied = ClientError::Refused(Failure::new(FailureCode::Denied, "only root"));
     let exits = [
         (ready.weave(&["status"]).exit, "success"),
-        (ready.weave(&["rmpeer", "node8"]).exit, "failure"),
+        (ready.weave(&["rmpeer", "--yes", "node8"]).exit, "failure"),
         (ready.weave(&["statsu"]).exit, "invalid command line"),
         (weave(&FakeBackend::default(), &no_agent).exit, "no agent"),
         (waiting.weave(&["status"]).exit, "not ready"),
@@ -149,7 +149,7 @@ fn released_fields_of_other_commands_exist() {
         ("token", &["token"]),
         ("connect", &["connect 10.0.0.7"]),
         ("forget", &["forget 10.0.0.7"]),
-        ("rmpeer", &["rmpeer node3 node8"]),
+        ("rmpeer", &["rmpeer --yes node3 node8"]),
         ("version", &["version"]),
         ("expose", &["expose"]),
         ("hide", &["hide"]),

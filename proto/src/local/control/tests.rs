@@ -13,7 +13,10 @@ fn requests_look_as_documented() {
             r#"{"command":"connect","peers":["10.0.0.7"],"replace":false}"#,
         ),
         (Request::Forget { peers: vec!["a:1".to_owned()] }, r#"{"command":"forget","peers":["a:1"]}"#),
-        (Request::RmPeer { peer: "node7".to_owned() }, r#"{"command":"rmpeer","peer":"node7"}"#),
+        (
+            Request::RmPeer { peer: "node7".to_owned(), force: false },
+            r#"{"command":"rmpeer","peer":"node7"}"#,
+        ),
         (
             Request::Token { addresses: vec!["10.0.0.1".to_owned()] },
             r#"{"command":"token","addresses":["10.0.0.1"]}"#,

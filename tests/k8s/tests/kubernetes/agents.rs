@@ -118,7 +118,7 @@ fn check_outside_machines(cluster: &Agents) -> Result<()> {
     retired.pod("last")?;
     let fixed = Pod::attach_with(vm, vm.bare_pod("fixed")?, "fixed", ";IP=10.47.250.9")?;
     let other = vm.pod("other")?;
-    let refused = vm.try_weave(&["rmpeer", "retired"])?;
+    let refused = vm.try_weave(&["rmpeer", "--yes", "retired"])?;
     ensure!(!refused.success() && refused.stderr.contains("run `kubectl weave rmpeer"), "{refused:?}");
     let name = peer_name(vm)?;
     eventually("the ConfigMap has the machines and the fixed address", || {
@@ -147,7 +147,7 @@ fn check_outside_machines(cluster: &Agents) -> Result<()> {
     let summary = new.weave(&["status"])?;
     ensure!(summary.lines().any(|line| line.contains("Outside:") && line.contains("(vm)")), "{summary}");
     vm.relaunch()?;
-    new.weave(&["rmpeer", "retired"])?;
+    new.weave(&["rmpeer", "--yes", "--force", "retired"])?;
     cluster.wait_ready(vm, 2)?;
     ensure!(peer_name(vm)? == name, "the machine is a new peer");
     check_policy_names_container(cluster, &fixed, &other)?;

@@ -93,7 +93,7 @@ impl<'a> Cluster<'a> {
                 let new = self.start_node()?;
                 let old = std::mem::replace(&mut self.nodes[position], new).host;
                 eventually(&format!("{} is removed", old.name()), || {
-                    self.nodes[0].host.weave(&["rmpeer", old.name()])
+                    self.nodes[0].host.weave(&["rmpeer", "--yes", old.name()])
                 })?;
             }
             self.nodes[position].host.wait_ready()?;

@@ -250,7 +250,7 @@ fn rmpeer_refuses_to_remove_a_live_peer() {
     run_in_lab(|lab| {
         let hosts = lab.mesh(&["a", "b", "c"])?;
         let name = hosts[2].status(&[])?["name"].as_str().unwrap_or_default().to_owned();
-        let result = hosts[0].try_weave(&["rmpeer", &name])?;
+        let result = hosts[0].try_weave(&["rmpeer", "--yes", &name])?;
         ensure!(!result.success(), "a live peer was removed: {}", result.stdout);
         ensure!(result.stderr.contains("weave reset"), "no remedy: {}", result.stderr);
         hosts[2].pod("pod").map(drop)
@@ -271,7 +271,15 @@ fn removed_peer_returns_as_new_and_disconnects_its_old_pods() {
         let before = returned.status(&[])?;
         returned.kill_agent()?;
         let name = before["name"].as_str().unwrap_or_default().to_owned();
-        eventually("the stopped peer is removed", || hosts[0].weave(&["rmpeer", &name]))?;
+        let remove = ["rmpeer", "--yes", &name];
+        eventually("the working node stays", || hosts[0].ensure_fails(&remove, "still replies"))?;
+        // A firewall hides the node itself, but not its containers.
+        returned.ns()?.nft(
+            "table ip quiet { chain in { type filter hook input priority 0; ip protocol icmp drop; }; }",
+        )?;
+        hosts[0].ensure_fails(&remove, "still replies")?;
+        returned.ns()?.nft("delete table ip quiet")?;
+        eventually("the stopped peer is removed", || hosts[0].weave(&["rmpeer", "--yes", "--force", &name]))?;
         returned.relaunch()?;
         eventually("the node has a new name and address", || {
             let status = returned.status(&[])?;
@@ -512,7 +520,7 @@ fn hosts_with_one_machine_id(lab: &Lab) -> Result<[Arc<Host>; 2]> {
 /// Removes a peer that is down, and waits until it owns no addresses.
 fn remove_peer(host: &Host, peer: &str) -> Result<()> {
     // The command fails until the agents have noticed that the peer is down.
-    eventually("the wiped peer is removed", || host.weave(&["rmpeer", peer]))?;
+    eventually("the wiped peer is removed", || host.weave(&["rmpeer", "--yes", peer]))?;
     eventually("the removed peer owns nothing", || {
         let ipam = host.status(&["ipam"])?;
         let owns = ipam["shares"]

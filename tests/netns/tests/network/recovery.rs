@@ -28,7 +28,7 @@ fn one_survivor_removes_the_rest_and_they_return_as_new_peers() {
         others.iter().try_for_each(|host| host.stop_agent().map(drop))?;
         wait_alone(survivor)?;
 
-        survivor.weave(&["rmpeer", "b", "c", "d"])?;
+        survivor.weave(&["rmpeer", "--yes", "--force", "b", "c", "d"])?;
 
         ensure!(owners(survivor)? == 1);
         // More than its first share holds.

@@ -81,7 +81,7 @@ fn new_secret_locks_out_lost_nodes_but_not_stopped_agents() {
         }
         removed.stop_agent()?;
         let note = eventually("the peer is removed", || {
-            let finished = a.try_weave(&["rmpeer", "removed"])?;
+            let finished = a.try_weave(&["rmpeer", "--yes", "--force", "removed"])?;
             ensure!(finished.success(), "{}", finished.output());
             Ok(finished.stderr)
         })?;
@@ -113,7 +113,7 @@ fn new_secret_locks_out_lost_nodes_but_not_stopped_agents() {
         let arrivals = capture_arrivals(&pods[2], &pair.one)?;
         eventually("the node is back", || probe::ping(pods[2].ns(), pair.one.ip()))?;
         arrivals.wait()?;
-        eventually("the peer is removed", || a.weave(&["rmpeer", "stolen"]))?;
+        eventually("the peer is removed", || a.weave(&["rmpeer", "--yes", "stolen"]))?;
         wait_locked_out(&a, &[])?;
         ensure_nothing_arrives(&pods[1], &pair.one)
     });

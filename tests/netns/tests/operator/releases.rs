@@ -150,11 +150,13 @@ fn mixed_mesh_splits_donates_checks_and_removes() {
             Ok(())
         })?;
         // Each version requests a removal, which needs the votes of both.
-        for (lost, requester) in [(3, 1), (2, 0)] {
+        for (lost, requester, command) in [(3, 1, &["rmpeer", "--yes"][..]), (2, 0, &["rmpeer"])] {
             mesh.pods.pop();
             let host = mesh.hosts.remove(lost);
             host.power_off()?;
-            eventually("the peer is removed", || mesh.hosts[requester].weave(&["rmpeer", host.name()]))?;
+            eventually("the peer is removed", || {
+                mesh.hosts[requester].weave(&[command, &[host.name()]].concat())
+            })?;
             mesh.wait_working("fastdp")?;
         }
         eventually("the flow log names the removed nodes", || {
@@ -379,7 +381,7 @@ fn nodes_that_were_off_since_0_2_form_their_mesh_again() {
         ensure!(!warnings.contains("--encrypt"), "{warnings}");
 
         // The third owner of that mesh has no store here.
-        eventually("the peer is removed", || mesh.hosts[1].weave(&["rmpeer", "b"]))?;
+        eventually("the peer is removed", || mesh.hosts[1].weave(&["rmpeer", "--yes", "b"]))?;
         mesh.wait_working("sleeve")
     });
 }
@@ -404,7 +406,7 @@ fn nodes_with_the_unsigned_ring_form_their_mesh_again() {
         mesh.wait_working("fastdp")?;
 
         // The third owner of that mesh has no store here.
-        eventually("the peer is removed", || mesh.hosts[1].weave(&["rmpeer", "b"]))?;
+        eventually("the peer is removed", || mesh.hosts[1].weave(&["rmpeer", "--yes", "b"]))?;
         mesh.wait_working("fastdp")
     });
 }

@@ -26,13 +26,15 @@ use weave_proto::local::migration::{MigrationStatus, OldNetwork};
 use weave_proto::peer::Query;
 use weave_proto::{Cidr, PeerName};
 use weave_reporting::notes::Notes;
+use weave_router::Router;
 use weave_settings::KubernetesSettings;
-use weave_status::StatusReceiver;
 use weave_status::answers::policies::Resolved;
 use weave_status::peers::{admin_name, locked_membership};
+use weave_status::{StatusReceiver, complete_status};
 use weave_topology::Target;
 
 use super::backend::{AddressChange, Control, Exposure, Removal};
+use super::liveness;
 
 /// The [`Control`] of an agent whose event loop runs.
 #[derive(Debug, Clone)]
@@ -85,6 +87,18 @@ impl Control for ControlAdapter {
         }
 
         Ok(self.remove(Request::RemovePeer { peer }).await?.addresses)
+    }
+
+    async fn find_replying_address(&self, peer: PeerName) -> Result<Option<IpAddr>, Failure> {
+        // `remove_peer` refuses on such a machine, and says where to run the command.
+        if self.kubernetes.is_outside() {
+            return Ok(None);
+        }
+        let status = complete_status(&self.status).await;
+        let identities = self.event_loop.read(Router::remote_identities).await?;
+        liveness::find_replying_address(&status, &identities, peer).await.map_err(|error| {
+            internal(format!("cannot check whether its containers still reply: {error}; --force skips that"))
+        })
     }
 
     async fn leave(&self) -> Result<Removal, Failure> {

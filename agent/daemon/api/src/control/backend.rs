@@ -51,6 +51,10 @@ pub trait Control {
     /// Removes a peer that will never return. Returns the number of addresses taken over from it.
     async fn remove_peer(&self, peer: PeerName) -> Result<u64, Failure>;
 
+    /// Pings the node and some containers of a peer. Returns an address that replies, which needs no agent
+    /// there.
+    async fn find_replying_address(&self, peer: PeerName) -> Result<Option<IpAddr>, Failure>;
+
     /// Gives all addresses of this peer to another one.
     async fn leave(&self) -> Result<Removal, Failure>;
 

@@ -176,6 +176,10 @@ impl Control for FakeAgent {
         Ok(shares.filter(|share| share.peer == peer).map(|share| share.addresses).sum())
     }
 
+    async fn find_replying_address(&self, _: PeerName) -> Result<Option<IpAddr>, Failure> {
+        Ok(None)
+    }
+
     async fn leave(&self) -> Result<Removal, Failure> {
         self.record("leave".to_owned()).await;
         Err(Failure::new(FailureCode::Refused, "no other peer is in reach"))

@@ -17,6 +17,7 @@ mod connection;
 #[cfg(any(test, feature = "testing"))]
 #[allow(clippy::unwrap_used, clippy::unwrap_in_result, reason = "only tests use this module")]
 pub mod fake;
+mod liveness;
 mod requests;
 mod server;
 #[cfg(test)]

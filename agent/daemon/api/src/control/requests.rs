@@ -8,6 +8,7 @@ use futures_util::stream::{self, StreamExt};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use weave_event_loop::{EarlierTargets, internal};
+use weave_ipam::RequestError;
 use weave_policy::ClusterState;
 use weave_policy_advice::ProbePorts;
 use weave_proto::PeerName;
@@ -18,7 +19,7 @@ use weave_proto::local::status::Status;
 use weave_settings::Target;
 use weave_settings::values::parse_targets;
 use weave_status::answers::policies::PolicyObjects;
-use weave_status::peers::resolve_peer;
+use weave_status::peers::{reachable_peers, resolve_peer};
 use weave_status::{StatusReceiver, complete_status};
 
 use super::backend::{AddressChange, Control, Exposure, Removal};
@@ -49,9 +50,9 @@ pub(super) async fn handle_request<C: Control>(
             let status = complete_status(status).await;
             forget(control, &peers, &status).await.map(done)
         }
-        Request::RmPeer { peer } => {
+        Request::RmPeer { peer, force } => {
             let status = complete_status(status).await;
-            remove_peer(control, &peer, &status).await.map(done)
+            remove_peer(control, &peer, force, &status).await.map(done)
         }
         Request::Leave {} => {
             let Removal { heir, addresses } = control.leave().await?;
@@ -193,7 +194,12 @@ fn has_target(status: &Status, target: &Target) -> bool {
     status.router.targets.iter().any(|listed| listed.target.parse().as_ref() == Ok(target))
 }
 
-async fn remove_peer<C: Control>(control: &C, peer: &str, status: &Status) -> Result<String, Failure> {
+async fn remove_peer<C: Control>(
+    control: &C,
+    peer: &str,
+    force: bool,
+    status: &Status,
+) -> Result<String, Failure> {
     let name: PeerName = resolve_peer(status, peer)?;
     if name == status.name {
         return Err(Failure::new(
@@ -202,6 +208,18 @@ async fn remove_peer<C: Control>(control: &C, peer: &str, status: &Status) -> Re
                 "{name} is this peer: `weave reset --force` hands its addresses over and leaves the mesh"
             ),
         ));
+    }
+
+    if !force && let Some(address) = control.find_replying_address(name).await? {
+        let message = if reachable_peers(status).contains(&name) {
+            RequestError::StillAlive(name).to_string()
+        } else {
+            format!(
+                "its agent is unreachable, but {address} on its node still replies, so containers there may be in use: start \
+                 that agent, switch the node off, or run `weave reset` there; to cut its containers off for good, add --force"
+            )
+        };
+        return Err(Failure::new(FailureCode::Refused, message));
     }
 
     let addresses = control.remove_peer(name).await?;

@@ -39,6 +39,10 @@ impl Control for NotJoined {
         Err(Self::failure())
     }
 
+    async fn find_replying_address(&self, _: PeerName) -> Result<Option<IpAddr>, Failure> {
+        Err(Self::failure())
+    }
+
     async fn leave(&self) -> Result<Removal, Failure> {
         Err(Self::failure())
     }

@@ -141,7 +141,7 @@ fn removed_member_returns_with_a_new_key() {
         let [admin, member] = lab.locked_mesh(["admin", "member"], &[])?;
         let former_name = member.status(&[])?["name"].take();
         member.power_off()?;
-        eventually("the peer is removed", || admin.weave(&["rmpeer", "member"]))?;
+        eventually("the peer is removed", || admin.weave(&["rmpeer", "--yes", "member"]))?;
         member.power_on()?;
         member.launch(&AgentOptions::secured())?;
         wait_owners(&admin, &["admin", "member"])?;
