@@ -42,7 +42,8 @@ pub(super) fn run(agent: &AgentClient, args: PrimeArgs) -> CommandResult {
         let is_late = timeout.is_some_and(|timeout| started.elapsed() >= timeout);
         match answer {
             Ok(status) => {
-                let Some(awaited) = awaited_addresses(&status).or_else(|| awaited_handover(agent, args))
+                let Some(awaited) =
+                    awaited_addresses(&status, args).or_else(|| awaited_handover(agent, args))
                 else {
                     return Ok(());
                 };
@@ -103,9 +104,9 @@ fn awaited_handover(agent: &AgentClient, args: PrimeArgs) -> Option<&'static str
     None
 }
 
-/// Returns what the node waits for. `None` if it can give out addresses, and has tried to apply its settings
-/// to the kernel.
-fn awaited_addresses(status: &Status) -> Option<&str> {
+/// Returns what the node waits for. `None` if it can give out addresses, has tried to apply its settings
+/// to the kernel, and holds no containers.
+fn awaited_addresses(status: &Status, args: PrimeArgs) -> Option<&str> {
     if let Some(ipam) = &status.ipam
         && !ipam.ready
     {
@@ -118,11 +119,11 @@ fn awaited_addresses(status: &Status) -> Option<&str> {
         return Some(status.waiting_for.first().map_or("the agent is still starting", String::as_str));
     }
 
-    let is_locked = status.membership.as_ref().is_some_and(|mesh| mesh.locked);
-    if !is_locked {
+    // The DaemonSet's probe must not restart an agent that only waits for its cluster.
+    if args.handover {
         return None;
     }
-    // In a locked mesh, containers also wait for the node's admission and for the mesh's settings.
+    // Containers also wait for the node's admission, and for its settings and policies.
     let problem = status.problems.iter().find(|problem| problem.category == ProblemCategory::NotReady)?;
     Some(problem.detail.as_ref().unwrap_or(&problem.summary))
 }

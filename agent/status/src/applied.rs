@@ -16,8 +16,13 @@ const HOLD_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The problems that hold new containers. The addresses of a node that is not admitted may belong to others
 /// by now.
-const HOLDS: [ProblemKind; 3] =
-    [ProblemKind::NotAdmitted, ProblemKind::AwaitedSettings, ProblemKind::MissingRoutes];
+const HOLDS: [ProblemKind; 5] = [
+    ProblemKind::NotAdmitted,
+    ProblemKind::AwaitedSettings,
+    ProblemKind::MissingPolicyFiles,
+    ProblemKind::MissingPolicyDir,
+    ProblemKind::MissingRoutes,
+];
 
 /// Whether a node works with the settings and policies of a list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -57,7 +57,7 @@ impl StartPlan {
         old_network::check_names(settings.names, &settings.paths.data_dir)?;
         check_running_pods(settings, loaded)?;
         let policy_dir = settings.network.policy_dir.as_deref();
-        let folder = policy_dir.map(|path| Folder::open(path, &settings.paths.data_dir)).transpose()?;
+        let folder = policy_dir.map(|path| Folder::open(path, &settings.paths.data_dir));
 
         // After the initial allocation the pod CIDR is fixed, so the agent only warns of an overlap with a
         // route. The cluster's pod CIDR is checked when the agent joins.
@@ -170,7 +170,7 @@ pub(crate) fn machine(settings: &Settings) -> Machine {
 /// # Errors
 /// Returns the reason why the agent would not start, or could not encrypt.
 pub fn check(own: Invocation) -> Result<Vec<String>> {
-    let StartPlan { start, published, trust, .. } = StartPlan::rehearse(own)?;
+    let StartPlan { start, published, trust, folder, .. } = StartPlan::rehearse(own)?;
     check_tunnels(&start.resolved.settings)?;
 
     let mut warnings = published.warnings(&start.resolved);
@@ -178,6 +178,9 @@ pub fn check(own: Invocation) -> Result<Vec<String>> {
     warnings.extend(other_secret_warning(&start.resolved.settings, &trust));
     if let Err(error) = check_resolv_conf(&start.resolved.settings) {
         warnings.push(format!("{error:#}"));
+    }
+    if !start.resolved.settings.has_mesh_policies {
+        warnings.extend(folder.and_then(|folder| folder.hold_reason()));
     }
     warnings.extend(trust.warning);
     warnings.extend(start.resolved.refusals);

@@ -16,6 +16,8 @@ mod locked_mesh;
 mod lost_node;
 mod machine;
 mod mesh_settings;
+mod metadata_service;
+mod missing_policies;
 mod nodes;
 mod optimised_build;
 mod other_programs;

@@ -61,7 +61,7 @@ fn settings_and_policies_reach_running_and_absent_nodes() {
         let (old, absent) = (lab.host("old")?, lab.host("absent")?);
         let (token, token_file) = (admin.invite(&["--uses=2"])?, old.folder().join("token"));
         fs::write(&token_file, &token)?;
-        let own_folder = folder(&old, &[])?;
+        let own_folder = old.create_policy_dir()?.display().to_string();
         let flags = ["--encrypt=false", "--multicast=false", "--policy-dir", &own_folder, "--token-file"];
         old.launch(&AgentOptions::secured().flags(&flags).flag(token_file.to_str().context("no text")?))?;
         absent.join(&token, &[])?;
@@ -79,7 +79,7 @@ fn settings_and_policies_reach_running_and_absent_nodes() {
         old.weave(&["status", "multicast"])?;
         flow.wait_echoes(5)?;
         ensure!(flow.finish()?.lost == 0, "the restarts have cut a connection");
-        fs::remove_dir(&own_folder)?;
+        fs::remove_dir_all(&own_folder)?;
         check_policies(&admin, &client, &server)?;
         wait_warnings(&old, &OVERRULED)?;
         fs::create_dir(&own_folder)?;

@@ -125,8 +125,7 @@ fn status_names_damaged_files_and_reset_removes_all_files() {
     ];
     run_in_lab(|lab| {
         let host = lab.host("one")?;
-        let policies = host.folder().join("policies");
-        std::fs::create_dir(&policies)?;
+        let policies = host.create_policy_dir()?;
         std::fs::create_dir_all(host.data_dir())?;
         for name in FILES {
             std::fs::write(host.data_dir().join(name), "damaged")?;

@@ -141,8 +141,7 @@ impl Scene {
     fn new(lab: &Lab) -> Result<Self> {
         let (host, client) = (lab.host("node")?, lab.host("client")?);
         let (node_addresses, client_addresses) = (lan_addresses(&host)?, lan_addresses(&client)?);
-        let policies = host.folder().join("policies");
-        std::fs::create_dir(&policies)?;
+        let policies = host.create_policy_dir()?;
         let policy_dir = format!("--policy-dir={}", policies.display());
         // In Kubernetes, `--no-masq-local` is the default.
         host.launch(&AgentOptions::default().flags(&["--no-gateway", "--no-masq-local", &policy_dir]))?;

@@ -360,7 +360,7 @@ fn folder_applies_when_it_changes_and_its_errors_change_nothing() {
         b.weave(&["attach", "--label=role=stranger", client.name()])?;
         wait_denied(&client, server.service())?;
         a.stop_agent()?;
-        a.launch(&AgentOptions::founder(2, &[&b]).flag("--docker-api="))?;
+        a.launch(&AgentOptions::founder(2, &[&b]).flags(&["--docker-api=", "--no-policies"]))?;
         wait_allowed(&client, server.service())
     });
 }
@@ -392,6 +392,7 @@ fn sandbox_of_the_manual_reaches_no_container_node_or_private_network() {
         host.ns()?.ip(&format!("addr add {PUBLIC_NODE}/32 dev lo"))?;
         let _resolver = Resolver::start(lab.underlay(), OUTSIDE.parse()?)?;
         fs::write(host.folder().join("resolv.conf"), "")?;
+        host.create_policy_dir()?;
         host.launch(&options(&host, 1, &[]))?;
         host.wait_ready()?;
         host.setup_cni()?;
@@ -399,7 +400,6 @@ fn sandbox_of_the_manual_reaches_no_container_node_or_private_network() {
         let (job, free) = (Pod::attach_with(&host, host.bare_pod("job")?, "job", labels)?, host.pod("free")?);
         let serve = |ns: &Netns| Server::start(ns, "server", HTTPS_PORT);
         let _servers = [serve(lab.underlay())?, serve(&*host.ns()?)?, serve(db.ns())?];
-        wait_warning(&host, "is missing, so no network policy is in force", true)?;
         let manifests = manifests_of_page("sandbox.yaml")?.replace(EXAMPLE_RESOLVER, OUTSIDE);
         write_policy(&host, "sandbox.yaml", &manifests.replace("egress-domains", "egress-domain"))?;
         wait_warning(&host, "it has no effect: write weave-net/egress-domains", true)?;

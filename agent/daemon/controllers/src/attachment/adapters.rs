@@ -55,6 +55,8 @@ pub struct NodeAdapter {
     /// `None` in Kubernetes.
     pub identity_updates: Option<ContainerUpdates>,
     pub applied: AppliedHandle,
+    /// Whether the node has found out if it lacks policies that its peers have. Always true in Kubernetes.
+    pub is_compared: watch::Receiver<bool>,
     pub policy_scope: PolicyScope,
     pub range: Cidr,
     pub is_ipv6_only: bool,
@@ -78,6 +80,8 @@ pub enum PolicyScope {
 pub enum PortError {
     #[error("the bridge is not up yet")]
     NoBridge,
+    #[error("the agent is still asking its peers whether they have network policies")]
+    NotCompared,
     /// The agent holds back new pods.
     #[error("{0}")]
     Held(Box<dyn Error + Send + Sync>),
@@ -172,6 +176,19 @@ impl weave_cni_server::AddressAllocator for AllocatorAdapter {
 }
 
 impl NodeAdapter {
+    async fn wait_for_release(&self) -> Result<(), PortError> {
+        self.applied.wait_for_release().await.map_err(|error| PortError::Held(error.into()))
+    }
+
+    /// Waits for the hold that a node may get when it has joined its mesh, and has learned about its peers.
+    async fn wait_for_comparison(&self) -> Result<(), PortError> {
+        wait_at_most(BRIDGE_TIMEOUT, self.is_compared.clone(), |is_compared| *is_compared).await;
+        if !*self.is_compared.borrow() {
+            return Err(PortError::NotCompared);
+        }
+        self.wait_for_release().await
+    }
+
     /// Attaches a port under [`PolicyScope::Pods`].
     async fn attach_pod(&self, port: PodPort, pod_uid: Option<String>) -> Result<(), PortError> {
         self.policies
@@ -219,11 +236,14 @@ impl PortManager for NodeAdapter {
     }
 
     async fn wait_for_bridge(&self) -> Result<BridgeInfo, PortError> {
-        self.applied.wait_for_release().await.map_err(|error| PortError::Held(error.into()))?;
+        self.wait_for_release().await?;
 
         let has_address =
             |bridge: &Option<net::BridgeState>| bridge.as_ref().is_some_and(|state| state.address.is_some());
         wait_at_most(BRIDGE_TIMEOUT, self.node.watch_bridge(), has_address).await;
+        if self.node.bridge().is_some_and(|bridge| bridge.address.is_some()) {
+            self.wait_for_comparison().await?;
+        }
         // A bridge that is still missing is an error. One that still lacks its address is returned as it is.
         self.bridge_for_new_pods()
     }

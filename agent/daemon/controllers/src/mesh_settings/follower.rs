@@ -267,9 +267,10 @@ impl ListFollower {
         }
     }
 
-    /// Holds new containers for a while, and then lets them start with the earlier policies.
+    /// Holds new containers for a while, and then lets them start if the node has earlier policies.
     fn await_policies(&mut self, list: &MemberList) {
         const WAITING: &str = "the agent waits for a peer that has the new policies of the mesh";
+        const REMEDY: &str = "start the admin node, or repeat `weave policy apply`";
         let joined = match list.member(self.me) {
             Some(own) if own.stamp < list.policies.stamp => Joined::BeforeChange,
             Some(_) | None => Joined::AfterChange,
@@ -279,11 +280,9 @@ impl ListFollower {
         }
         let interim = self.policies.handle_missing_bundle(joined);
         if interim == Interim::HoldContainers {
-            return self.applied.hold(Some(WAITING));
+            return self.applied.hold(Some(&format!("{WAITING}: if that lasts, {REMEDY}")));
         }
-        let warning = format!(
-            "{WAITING}, and enforces the earlier ones: start the admin node, or repeat `weave policy apply`"
-        );
+        let warning = format!("{WAITING}, and enforces the earlier ones: {REMEDY}");
         self.notes.set(ProblemKind::UnappliedSettings, Some(warning));
         self.applied.publish(list, Applied::Pending(WAITING.to_owned()));
         self.applied.hold(None);

@@ -25,11 +25,16 @@ pub(super) struct FolderPolicies {
 }
 
 impl FolderPolicies {
+    pub(super) fn is_empty(&self) -> bool {
+        self.policies.is_empty() && self.namespaces.is_empty()
+    }
+
     /// Returns the hash by which peers compare their policies. Comments and the names of files do not change
-    /// it.
+    /// it. Neither do namespaces without any policy, so that peers can tell that the node enforces nothing.
     #[expect(clippy::expect_used, reason = "serialization fails only for a map whose keys are no strings")]
     pub(super) fn hash(&self) -> u64 {
-        fnv1a(serde_json::to_vec(self).expect("all map keys of policies serialize as strings"))
+        let hashed = if self.policies.is_empty() { &Self::default() } else { self };
+        fnv1a(serde_json::to_vec(hashed).expect("all map keys of policies serialize as strings"))
     }
 }
 
@@ -42,6 +47,10 @@ pub(super) struct FiledPolicies {
     policy_files: BTreeMap<ObjectName, String>,
     #[serde(default)]
     namespace_files: BTreeMap<String, String>,
+    /// Whether the operator has deleted the last object. Without this, an empty copy is that of a folder whose
+    /// files never came.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) is_emptied: bool,
 }
 
 /// Which objects stay in force although the folder lacks them.
@@ -95,6 +104,7 @@ impl Content {
             objects: FolderPolicies { policies: cluster.policies, namespaces: cluster.namespaces },
             policy_files: policy_files.into_iter().map(|(name, file)| (name, relative(file))).collect(),
             namespace_files: namespace_files.into_iter().map(|(name, file)| (name, relative(file))).collect(),
+            is_emptied: false,
         };
         let is_missing = matches!(folder.try_exists(), Ok(false));
         Ok(Self { folder: folder.to_owned(), is_missing, found, gaps, notes })
@@ -107,7 +117,7 @@ impl Content {
             Keep::InGaps => self.gaps.keys().any(|gap| self.covers(gap, file)),
         };
         let mut merged = self.found.clone();
-        let FiledPolicies { objects, policy_files, namespace_files } = &mut merged;
+        let FiledPolicies { objects, policy_files, namespace_files, is_emptied } = &mut merged;
         carry_over(&last.objects.policies, &last.policy_files, &mut objects.policies, policy_files, is_kept);
         carry_over(
             &last.objects.namespaces,
@@ -116,6 +126,7 @@ impl Content {
             namespace_files,
             is_kept,
         );
+        *is_emptied = objects.is_empty();
         merged
     }
 
@@ -125,34 +136,36 @@ impl Content {
         file.is_none_or(|file| self.folder.join(file).starts_with(gap))
     }
 
-    /// Returns whether the folder itself does not exist.
-    pub(super) const fn is_missing(&self) -> bool {
-        self.is_missing
-    }
-
-    /// Returns an error for each path that cannot be read.
-    pub(super) fn unreadable(&self) -> Vec<String> {
-        let mut errors = Vec::new();
+    /// Returns why this cannot be the first content of the folder. `None` if it was read whole, and has
+    /// objects.
+    pub(super) fn shortfall(&self) -> Option<String> {
+        let folder = self.folder.display();
+        if self.is_missing {
+            return Some(format!("{folder} does not exist"));
+        }
+        let mut reasons = Vec::new();
         for (path, gap) in &self.gaps {
-            if let Gap::Unreadable(error) = gap {
-                errors.push(explain_unreadable(path, error));
+            match gap {
+                Gap::BeingWritten => reasons.push(format!("a program is still writing {}", path.display())),
+                Gap::Unreadable(error) => reasons.push(explain_unreadable(path, error)),
+                // The folder may have other files than manifests.
+                Gap::NoManifest => {}
             }
         }
-        errors
+        if reasons.is_empty() && self.found.objects.is_empty() {
+            reasons.push(format!("{folder} has no policy"));
+            reasons.extend(self.notes.iter().cloned());
+        }
+        first_of(&reasons)
     }
 
     /// Returns how the policies in force differ from what the operator may expect.
     pub(super) fn warning(&self, in_force: &FiledPolicies) -> Option<String> {
-        let FiledPolicies { objects, policy_files, namespace_files } = in_force;
+        let FiledPolicies { objects, policy_files, namespace_files, .. } = in_force;
         if self.is_missing {
-            let effect = if objects.policies.is_empty() {
-                "no network policy is"
-            } else {
-                "the last good network policies stay"
-            };
             let folder = self.folder.display();
             return Some(format!(
-                "the folder {folder} of --policy-dir is missing, so {effect} in force: create it with your policies"
+                "the folder {folder} of --policy-dir is missing, so the last good network policies stay in force: create it with your policies"
             ));
         }
 

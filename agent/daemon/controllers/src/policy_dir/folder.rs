@@ -1,7 +1,8 @@
 //! Reads the folder of policies, and reads it again when a file changes.
 //!
 //! While any manifest has an error, the *last good* policies of the whole folder stay in force. They are
-//! saved, so that this also holds after a restart.
+//! saved, so that this also holds after a restart. A node without last good policies attaches no containers
+//! until it has read the whole folder.
 
 mod filling;
 mod reader;
@@ -11,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use weave_reporting::notes::{Notes, ProblemKind};
@@ -41,57 +42,43 @@ pub struct Folder {
     filling: Filling,
     /// When the objects that the folder lacks are removed. `None` if that is done.
     removal_due: Option<Instant>,
-    in_force: FiledPolicies,
+    /// `None` until the whole folder has been read, in this run or an earlier one.
+    in_force: Option<FiledPolicies>,
     /// Whether `saved_file` has `in_force`.
     is_saved: bool,
-    policies: watch::Sender<FolderPolicies>,
+    policies: watch::Sender<Option<FolderPolicies>>,
 }
 
 impl Folder {
     /// Reads the folder. The policies that the last run has saved stand in for what cannot be read.
-    ///
-    /// # Errors
-    /// Returns the folder's errors if there are no saved policies. A missing folder is no error if the node
-    /// never had policies.
-    pub fn open(path: &Path, data_dir: &Path) -> Result<Self> {
+    pub fn open(path: &Path, data_dir: &Path) -> Self {
         let saved_file = FOLDER_POLICIES.at(data_dir);
-        let reader = FolderReader::open(path);
-
         let (saved, read_error) = match saved_file.read(json::<FiledPolicies>) {
-            Ok(Some(saved)) => (saved, None),
-            Ok(None) => {
-                let is_missing = matches!(reader.content(), Ok(content) if content.is_missing());
-                if !is_missing {
-                    ensure_readable(&reader)?;
-                }
-                (FiledPolicies::default(), None)
-            }
-            Err(error) => {
-                ensure_readable(&reader)?;
-                (FiledPolicies::default(), Some(error))
-            }
+            Ok(saved) => (saved, None),
+            Err(error) => (None, Some(error)),
         };
-
-        let in_force = match reader.content() {
-            Ok(content) => content.merge(&saved, Keep::All),
-            // The reader keeps the errors, and `warning` shows them.
-            Err(_) => saved,
-        };
-        Ok(Self {
+        let mut folder = Self {
             path: path.to_owned(),
             saved_file,
             read_error,
-            reader,
+            reader: FolderReader::open(path),
             removal_due: Some(Instant::now() + REMOVAL_DELAY),
-            filling: Filling::new(path),
-            policies: watch::Sender::new(in_force.objects.clone()),
-            in_force,
+            filling: Filling::default(),
+            policies: watch::Sender::default(),
+            in_force: saved.filter(|saved| saved.is_emptied || !saved.objects.is_empty()),
             is_saved: false,
-        })
+        };
+        folder.apply_content();
+        folder.policies.send_replace(folder.objects().cloned());
+        folder
     }
 
-    pub(super) fn subscribe(&self) -> watch::Receiver<FolderPolicies> {
+    pub(super) fn subscribe(&self) -> watch::Receiver<Option<FolderPolicies>> {
         self.policies.subscribe()
+    }
+
+    fn objects(&self) -> Option<&FolderPolicies> {
+        self.in_force.as_ref().map(|in_force| &in_force.objects)
     }
 
     /// Saves and publishes the policies after each change, and reports the folder's errors. Runs until the
@@ -107,15 +94,15 @@ impl Folder {
         }
         loop {
             // Each change of `in_force` clears the flag. The policies apply even if they cannot be saved.
-            if !self.is_saved {
+            if !self.is_saved
+                && let Some(in_force) = &self.in_force
+            {
                 // The file shows a failure in the status, and the next pass retries.
-                self.is_saved = self.saved_file.write_json_async(&self.in_force).await.is_ok();
+                self.is_saved = self.saved_file.write_json_async(in_force).await.is_ok();
                 self.publish();
             }
 
-            // While the mesh has policies, another warning advises removing the option.
-            let warning = if mesh.borrow().is_none() { self.warning() } else { None };
-            notes.set(ProblemKind::PolicyFiles, warning);
+            self.report(&mesh, notes);
 
             // The end of this task closes the channel, so that the thread does not delay a restart.
             let (_running, stopped) = mpsc::channel();
@@ -128,11 +115,19 @@ impl Folder {
     }
 
     fn publish(&self) {
-        let objects = &self.in_force.objects;
-        if *objects != *self.policies.borrow() {
+        let Some(objects) = self.objects() else { return };
+        if self.policies.borrow().as_ref() != Some(objects) {
             tracing::info!(policies = objects.policies.len(), "read changed network policies");
-            self.policies.send_replace(objects.clone());
+            self.policies.send_replace(Some(objects.clone()));
         }
+    }
+
+    /// Shows the problems of the folder, unless the policies of the `mesh` replace it.
+    pub(super) fn report(&self, mesh: &watch::Receiver<Option<FolderPolicies>>, notes: &Notes) {
+        let (hold_reason, warning) =
+            if mesh.borrow().is_none() { (self.hold_reason(), self.warning()) } else { (None, None) };
+        notes.set(ProblemKind::MissingPolicyFiles, hold_reason);
+        notes.set(ProblemKind::PolicyFiles, warning);
     }
 
     /// Updates the policies in force if the folder has changed, or if a removal is due.
@@ -149,14 +144,20 @@ impl Folder {
 
     /// Merges the last reading into the policies in force.
     fn apply_content(&mut self) {
-        self.filling.update(&self.path);
+        let content = self.reader.content().ok();
+        let has_policies = content.is_some_and(|content| !content.found.objects.policies.is_empty());
+        self.filling.update(&self.path, has_policies);
         // With an error, the last good policies stay.
-        let Ok(content) = self.reader.content() else { return };
-        let may_get_files = self.removal_due.is_some() || self.filling.awaits_files();
+        let Some(content) = content else { return };
+        let may_get_files = self.removal_due.is_some() || self.filling.awaits_policies();
         let keep = if may_get_files { Keep::All } else { Keep::InGaps };
-        let merged = content.merge(&self.in_force, keep);
-        if merged != self.in_force {
-            self.in_force = merged;
+        let merged = match &self.in_force {
+            Some(last) => content.merge(last, keep),
+            None if content.shortfall().is_none() => content.found.clone(),
+            None => return,
+        };
+        if self.in_force.as_ref() != Some(&merged) {
+            self.in_force = Some(merged);
             self.is_saved = false;
         }
     }
@@ -177,16 +178,33 @@ impl Folder {
         }
     }
 
+    /// Returns why the node attaches no containers. `None` if it has policies.
+    pub fn hold_reason(&self) -> Option<String> {
+        if self.in_force.is_some() {
+            return None;
+        }
+        let cause = match self.reader.content() {
+            Ok(content) => content.shortfall(),
+            Err(error) => first_of(&error.messages()),
+        };
+        Some(format!(
+            "no container can start until the network policies of --policy-dir are read: {}; put correct policies there, or \
+             replace that option with --no-policies (or WEAVE_NO_POLICIES=true)",
+            cause.unwrap_or_default()
+        ))
+    }
+
     fn warning(&self) -> Option<String> {
+        let in_force = self.in_force.as_ref()?;
         let of_content = match self.reader.content() {
-            Ok(_) if self.filling.awaits_files() && !self.in_force.objects.policies.is_empty() => {
+            Ok(_) if self.filling.awaits_policies() && !in_force.objects.policies.is_empty() => {
                 Some(format!(
-                    "the folder {} of --policy-dir is empty, so the last good network policies stay in force: copy your policies \
-                 into it, or replace that option with --no-policies (or WEAVE_NO_POLICIES=true)",
+                    "the folder {} of --policy-dir has no policy, so the last good network policies stay in force: copy your \
+                     policies into it, or replace that option with --no-policies (or WEAVE_NO_POLICIES=true)",
                     self.path.display()
                 ))
             }
-            Ok(content) => content.warning(&self.in_force),
+            Ok(content) => content.warning(in_force),
             Err(error) => first_of(&error.messages()).map(|errors| {
                 format!(
                     "--policy-dir has an error, so the last good network policies stay in force: {errors}"
@@ -198,16 +216,6 @@ impl Folder {
         });
         first_of(&Vec::from_iter(of_content.into_iter().chain(unwatched)))
     }
-}
-
-/// Fails unless the whole folder was read without an error.
-fn ensure_readable(reader: &FolderReader) -> Result<()> {
-    let errors = match reader.content() {
-        Ok(content) => content.unreadable(),
-        Err(error) => error.messages(),
-    };
-    ensure!(errors.is_empty(), "cannot read the network policies of --policy-dir: {}", errors.join("\n"));
-    Ok(())
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ pub(crate) enum Joined {
 }
 
 /// What the node does until the policies that its member list names arrive.
-#[derive(PartialEq, Eq)]
+#[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Interim {
     HoldContainers,
     EnforceEarlier,
@@ -77,28 +77,23 @@ impl MeshPolicies {
         self.policies.borrow().is_none()
     }
 
-    /// Notes that newer policies have not arrived. After [`ARRIVAL_TIMEOUT`], the earlier ones stand in.
-    ///
-    /// A node that has joined after the change has no earlier state to keep, so it goes on waiting.
+    /// Notes that newer policies have not arrived. After [`ARRIVAL_TIMEOUT`], the earlier ones stand in. A node
+    /// without earlier policies goes on waiting.
     pub(crate) fn handle_missing_bundle(&mut self, joined: Joined) -> Interim {
         let awaited_since = *self.awaited_since.get_or_insert_with(Instant::now);
         if awaited_since.elapsed() < ARRIVAL_TIMEOUT {
             return Interim::HoldContainers;
         }
-        if !self.is_missing() {
-            return Interim::EnforceEarlier;
+        // On a node that has joined after the change, the file is not from this mesh.
+        if self.is_missing()
+            && let Joined::BeforeChange = joined
+            && let Some(saved) = self.saved_file.as_ref().and_then(|file| file.load(json))
+        {
+            self.policies.send_replace(Some(saved));
         }
 
-        match joined {
-            Joined::AfterChange => Interim::HoldContainers,
-            Joined::BeforeChange => {
-                if let Some(file) = &self.saved_file {
-                    // Without the file, the node had no policies before. `load` reports a damaged one.
-                    self.policies.send_replace(Some(file.load(json).unwrap_or_default()));
-                }
-                Interim::EnforceEarlier
-            }
-        }
+        let has_earlier = self.policies.borrow().as_ref().is_some_and(|earlier| !earlier.policies.is_empty());
+        if has_earlier { Interim::EnforceEarlier } else { Interim::HoldContainers }
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<Option<FolderPolicies>> {
@@ -148,5 +143,30 @@ fn read(bundle: &PolicyBundle) -> Result<FolderPolicies, UnreadableBundle> {
     match first_of(&errors) {
         Some(errors) => Err(UnreadableBundle { errors }),
         None => Ok(FolderPolicies { policies: cluster.policies, namespaces: cluster.namespaces }),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weave_state_files::data_dir::FOLDER_POLICIES;
+
+    use super::*;
+
+    #[test]
+    fn only_earlier_policies_stand_in_for_those_that_never_arrive() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut mesh = MeshPolicies::open(Some(FOLDER_POLICIES.at(dir.path())), None);
+        let policy = "{kind: NetworkPolicy, metadata: {name: closed}, spec: {podSelector: {}}}";
+        let emptied = PolicyBundle::default();
+        let filled = PolicyBundle { files: [("a.yaml".to_owned(), policy.to_owned())].into() };
+        for (earlier, interim) in [
+            (None, Interim::HoldContainers),
+            (Some(emptied), Interim::HoldContainers),
+            (Some(filled), Interim::EnforceEarlier),
+        ] {
+            mesh.set(earlier.map(Arc::new)).unwrap();
+            mesh.awaited_since = Instant::now().checked_sub(ARRIVAL_TIMEOUT);
+            assert_eq!(mesh.handle_missing_bundle(Joined::BeforeChange), interim);
+        }
     }
 }

@@ -10,6 +10,9 @@
 //!
 //! Each container becomes a pod. The engine isolates a container until it gets the pod for it. Its packets
 //! wait meanwhile.
+//!
+//! A node that lacks its policies attaches no containers. [`Folder`], [`MeshPolicies`] and [`PeerPolicies`]
+//! each decide that for one cause.
 
 mod cluster;
 mod content;
@@ -17,6 +20,7 @@ mod folder;
 mod mesh;
 mod node_names;
 mod other_networks;
+mod peers;
 mod references;
 mod stamp;
 mod summary;
@@ -38,6 +42,7 @@ use tokio::task::block_in_place;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_event_loop::{EventLoopHandle, MembersReceiver};
 use weave_node::policy::{PacketHold, PolicyHandle};
+use weave_policy::Compiler;
 use weave_proto::PeerName;
 use weave_proto::identity::IdentityTable;
 use weave_reporting::notes::{Notes, ProblemKind};
@@ -49,6 +54,7 @@ use self::content::FolderPolicies;
 pub use self::folder::Folder;
 pub use self::mesh::MeshPolicies;
 pub(crate) use self::mesh::{Interim, Joined};
+pub use self::peers::PeerPolicies;
 use self::references::ReferenceMonitor;
 use crate::exits::ExitsHandle;
 use crate::identity::{Identities, LocalContainers, UpdateRequests, resolvers};
@@ -100,13 +106,14 @@ impl MeshSnapshot {
 #[derive(Clone)]
 struct PolicySources {
     mesh: watch::Receiver<Option<FolderPolicies>>,
-    folder: Option<watch::Receiver<FolderPolicies>>,
+    folder: Option<watch::Receiver<Option<FolderPolicies>>>,
 }
 
 impl PolicySources {
-    /// Returns the policies in force. `None` if the mesh has none, and the node has no folder.
+    /// Returns the policies in force. `None` if the mesh has none, and the node has no folder or still
+    /// waits for its files.
     fn current(&mut self) -> Option<FolderPolicies> {
-        let own = self.folder.as_mut().map(|folder| folder.borrow_and_update().clone());
+        let own = self.folder.as_mut().and_then(|folder| folder.borrow_and_update().clone());
         self.mesh.borrow_and_update().clone().or(own)
     }
 
@@ -121,7 +128,8 @@ impl PolicySources {
 }
 
 impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
-    /// Publishes the hash of the policies at once, and returns the work that runs until the agent stops.
+    /// Publishes the hash of the policies at once, or holds new containers if the folder lacks them. Returns
+    /// the work that runs until the agent stops.
     pub fn start(
         self,
         folder: Option<Folder>,
@@ -130,6 +138,9 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         let mut sources =
             PolicySources { mesh: mesh.subscribe(), folder: folder.as_ref().map(Folder::subscribe) };
         self.publish_hash_and_namespaces(sources.current().as_ref());
+        if let Some(folder) = &folder {
+            folder.report(&sources.mesh, &self.notes);
+        }
         self.run(folder, sources)
     }
 
@@ -187,6 +198,10 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         loop {
             let in_force = policies.current();
             self.publish_hash_and_namespaces(in_force.as_ref());
+            let in_force = match in_force {
+                None if policies.folder.is_some() => self.engine.read(enforced_policies).await,
+                known => known,
+            };
             let snapshot = self.snapshots.borrow_and_update().clone();
             self.label_changes.mark_unchanged();
             let MeshSnapshot { peers, identities, host_names } =
@@ -261,6 +276,13 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         });
         self.notes.set(ProblemKind::FirstPackets, warning);
     }
+}
+
+/// Returns the policies that the engine has. They protect running containers while the folder and its saved
+/// copy are both lost.
+fn enforced_policies(compiler: &Compiler) -> FolderPolicies {
+    let cluster = compiler.cluster();
+    FolderPolicies { policies: cluster.policies.clone(), namespaces: cluster.namespaces.clone() }
 }
 
 /// Adds the containers of this node and those of the other nodes.

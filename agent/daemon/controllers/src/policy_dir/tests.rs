@@ -36,13 +36,14 @@ fn hash_of_the_policies_ignores_how_the_files_are_saved() {
     };
     let from_windows = format!("\u{feff}# The database\n{POLICY}").replace('\n', "\r\n");
     assert_eq!(hash("a.yaml", POLICY), hash("b.yml", &from_windows));
+    assert_eq!(hash("a.yaml", "{kind: Namespace, metadata: {name: shop}}"), FolderPolicies::default().hash());
     assert_ne!(hash("a.yaml", POLICY), hash("a.yaml", &POLICY.replace("5432", "5433")));
 }
 
 #[test]
 fn first_start_with_a_faulty_folder_names_the_cause() {
     let (dir, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let error = |path: &std::path::Path| format!("{:#}", Folder::open(path, data.path()).err().unwrap());
+    let error = |path: &std::path::Path| Folder::open(path, data.path()).hold_reason().unwrap();
     fs::write(dir.path().join("db.yaml"), POLICY.replace("5432", "70000")).unwrap();
     let text = error(dir.path());
     assert!(text.contains("db.yaml") && text.contains("spec.ingress[0].ports[0]"), "{text}");
@@ -61,4 +62,18 @@ fn stamp_follows_links_and_ends_in_their_cycles() {
     assert_eq!(stamp(), before);
     fs::write(elsewhere.path().join("db.yaml"), POLICY).unwrap();
     assert_ne!(stamp(), before);
+}
+
+#[test]
+fn admin_network_policy_is_an_error_except_in_a_stored_bundle() {
+    let (dir, data) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let admin =
+        "{apiVersion: policy.networking.k8s.io/v1alpha1, kind: AdminNetworkPolicy, metadata: {name: a}}";
+    let text = format!("{POLICY}---\n{admin}");
+    fs::write(dir.path().join("db.yaml"), &text).unwrap();
+    let reason = Folder::open(dir.path(), data.path()).hold_reason().unwrap();
+    assert!(reason.contains("AdminNetworkPolicy a: weave does not enforce"), "{reason}");
+
+    let bundle = weave_proto::peer::members::PolicyBundle { files: [("db.yaml".to_owned(), text)].into() };
+    MeshPolicies::open(None, None).set(Some(Arc::new(bundle))).unwrap();
 }

@@ -7,7 +7,7 @@ use weave_cni_server::Cni;
 use weave_controllers::attachment::adapters::{AllocatorAdapter, NodeAdapter};
 use weave_controllers::exits::ExitsHandle;
 use weave_controllers::identity::UpdateRequests;
-use weave_controllers::policy_dir::{Folder, MeshPolicies, PolicyDir};
+use weave_controllers::policy_dir::{Folder, MeshPolicies, PeerPolicies, PolicyDir};
 use weave_node::policy::PolicyHandle;
 use weave_proto::peer::members::PolicyBundle;
 use weave_settings::Settings;
@@ -44,6 +44,22 @@ impl Wiring {
             None => Some(FOLDER_POLICIES.at(&self.paths.data_dir).reporting_to(&self.notes)),
         };
         MeshPolicies::open(saved_file, sources.mesh_bundle.clone())
+    }
+
+    /// Starts the task that holds new containers if only the peers have policies. The result becomes true when
+    /// the task has decided that for the first time.
+    pub(super) fn spawn_peer_policies(&mut self) -> watch::Receiver<bool> {
+        let (is_compared, receiver) = watch::channel(false);
+        let task = PeerPolicies {
+            settings: self.settings.clone(),
+            event_loop: self.event_loop.clone(),
+            label_changes: self.label_changes.clone(),
+            node: self.node.clone(),
+            is_compared,
+            notes: self.notes.clone(),
+        };
+        self.spawn("the policies of the peers", task.run());
+        receiver
     }
 
     /// Starts the task that passes policies and labels to the policy engine.

@@ -106,6 +106,7 @@ impl Wiring {
         let (identity_updates, identity_requests) =
             ContainerUpdates::new("the agent cannot list its containers");
         node.identity_updates = Some(identity_updates);
+        node.is_compared = self.spawn_peer_policies();
 
         let (policy_updates, policy_requests) = if settings.has_container_policies() {
             let (updates, requests) = ContainerUpdates::new("the network policies are not in force yet");
@@ -156,6 +157,7 @@ impl Wiring {
             identity_updates: None,
             policy_scope: PolicyScope::Pods,
             applied: self.applied.clone(),
+            is_compared: watch::channel(true).1,
             flow_log: traffic.flow_log.clone(),
             exits: traffic.exits.clone(),
             names: settings.names,

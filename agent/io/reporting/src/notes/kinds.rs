@@ -91,6 +91,10 @@ kinds! {
         RefusedRules: NotReady,
         /// No network policies are known, not even those of the last run.
         MissingPolicies: NotReady,
+        /// The directory of policies has never been read whole, and the node has no saved copy of it.
+        MissingPolicyFiles: NotReady,
+        /// Other peers enforce policies, and this node has no source of them.
+        MissingPolicyDir: NotReady,
         /// The node may lack settings or policies of its locked mesh.
         AwaitedSettings: NotReady,
         /// The routes through other nodes are not known, not even those of the last run.

@@ -139,6 +139,11 @@ impl<C: Replicated> DirectoryState<C> {
         self.listings.get(&version.name).is_none_or(|peer| version > peer.listing.stamp())
     }
 
+    /// Returns whether a neighbour has announced a peer of which no listing has arrived yet.
+    pub(super) fn awaits_first_listings(&self) -> bool {
+        self.wanted.keys().any(|owner| !self.listings.contains_key(owner))
+    }
+
     pub(super) const fn listings(&self) -> &Directory<C> {
         &self.listings
     }

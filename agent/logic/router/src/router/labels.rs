@@ -8,10 +8,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
-use weave_proto::PeerName;
 use weave_proto::identity::IdentityTable;
+use weave_proto::peer::Features;
 use weave_proto::peer::directory::Listing;
 use weave_proto::peer::labels::NodeLabels;
+use weave_proto::{Nickname, PeerName};
 
 use super::Router;
 use super::directory::Mesh;
@@ -61,6 +62,35 @@ impl Router {
             peers.insert(listing.owner, owned.collect());
         }
         peers
+    }
+
+    /// Returns the other peers that enforce policies, each with the hash of these. Unreachable peers count,
+    /// too.
+    pub fn peers_with_policies(&self) -> Vec<(Nickname, u64)> {
+        let mut peers = Vec::new();
+        for listing in self.label_listings() {
+            if let Some(hash) = listing.entries.policies
+                && let Some(peer) = self.topology.known_peer(listing.owner)
+                && self.shares_policies_with(peer.features)
+            {
+                peers.push((peer.nickname.clone(), hash));
+            }
+        }
+        peers
+    }
+
+    /// Returns whether [`Self::peers_with_policies`] may lack a peer whose listing is on its way.
+    ///
+    /// A neighbour announces all listings when its link comes up. So a new peer has got that announcement by
+    /// the time that its request for addresses is answered.
+    pub fn awaits_first_labels(&self) -> bool {
+        self.directories.labels.awaits_first_listings()
+    }
+
+    /// Returns whether a peer with these features should have the same policies as this one. The Nodes of a
+    /// cluster have its policies, and cannot have the directory of an outside machine.
+    pub(super) fn shares_policies_with(&self, features: Features) -> bool {
+        features.has(Features::OUTSIDE) == self.topology.own_advertisement().features.has(Features::OUTSIDE)
     }
 
     /// Returns the addresses at which other agents accept links by TCP: the TCP targets, and the ports that

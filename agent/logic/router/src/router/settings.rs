@@ -112,17 +112,19 @@ impl Router {
         self.listed_settings(peer)?.dns_domain.as_deref()
     }
 
-    /// Returns the version of a peer's policies. `None` if only one of the two peers is outside a cluster.
+    /// Returns the version of a peer's policies. `None` if the two peers need not have the same, and for this
+    /// peer if it has none: it then attaches no containers, unless the operator has switched policies off.
     fn policies_setting(&self, peer: &Advertisement) -> Option<SettingValue<'static>> {
-        // The Nodes of a cluster have its policies, and cannot have the directory of an outside machine.
-        let is_outside = self.topology.own_advertisement().features.has(Features::OUTSIDE);
-        if peer.features.has(Features::OUTSIDE) != is_outside {
+        if !self.shares_policies_with(peer.features) {
             return None;
         }
 
         let listed = self.directories.labels.listings().get(&peer.name);
-        let hash = listed.and_then(|listed| listed.listing.entries.policies);
-        Some(hash.map_or(SettingValue::Unset, SettingValue::Policies))
+        match listed.and_then(|listed| listed.listing.entries.policies) {
+            Some(hash) => Some(SettingValue::Policies(hash)),
+            None if peer.name == self.me => None,
+            None => Some(SettingValue::Unset),
+        }
     }
 
     /// Returns what a peer has listed since its last start.

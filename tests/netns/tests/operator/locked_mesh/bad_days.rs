@@ -269,9 +269,10 @@ fn long_restored_clone_does_not_displace_the_original() {
 
 #[test]
 #[ignore = "needs root: make test STAGE=long"]
-fn long_containers_start_although_the_new_policies_never_arrive() {
+fn long_earlier_policies_stand_in_for_those_that_never_arrive() {
     run_in_lab(|lab| {
         let [admin, member] = lab.locked_mesh(["admin", "member"], &[])?;
+        admin.weave(&["policy", "apply", "--yes", &policy(&admin, "blog", 0)?])?;
         let apply = ["policy", "apply", "--yes", &policy(&admin, "shop", 900_000)?];
         // The list fits into the quota, and the policies do not.
         let quota = "chain out { type filter hook output priority 0; quota over 200 kbytes drop; }";

@@ -30,7 +30,7 @@ impl Lab {
         fs::create_dir(&path).unwrap();
         let namespace = "---\n{kind: Namespace, metadata: {name: shop, labels: {team: a}}}";
         fs::write(&file, policy("a") + &policy("b") + namespace).unwrap();
-        Self { folder: Folder::open(&path, data.path()).unwrap(), data, file, now: Instant::now() }
+        Self { folder: Folder::open(&path, data.path()), data, file, now: Instant::now() }
     }
 
     fn write(&self, name: &str, text: &str) {
@@ -46,12 +46,13 @@ impl Lab {
             self.now += POLL_INTERVAL;
             self.folder.poll(self.now);
         }
-        self.folder.in_force.objects.policies.keys().map(|name| &*name.name).collect()
+        let names = self.folder.objects().into_iter().flat_map(|objects| objects.policies.keys());
+        names.map(|name| &*name.name).collect()
     }
 
     fn restart(&mut self, saved: &impl serde::Serialize) {
         fs::write(self.folder.saved_file.path(), serde_json::to_vec(saved).unwrap()).unwrap();
-        self.folder = Folder::open(&self.folder.path, self.data.path()).unwrap();
+        self.folder = Folder::open(&self.folder.path, self.data.path());
     }
 
     fn assert_warning(&self, part: &str) {
@@ -152,22 +153,57 @@ fn missing_folder_keeps_policies_that_were_saved_without_files() {
     assert_eq!(lab.after(60), "ab");
     lab.assert_warning("is missing, so the last good network policies stay in force");
     fs::write(lab.folder.saved_file.path(), "damaged").unwrap();
-    assert!(Folder::open(&lab.folder.path, lab.data.path()).is_err());
+    assert!(Folder::open(&lab.folder.path, lab.data.path()).hold_reason().is_some());
     lab.write("c.yaml", &policy("c"));
     assert_eq!((&*lab.after(6), lab.folder.warning()), ("c", None));
 }
 
 #[test]
-fn new_empty_folder_keeps_policies_until_it_has_files() {
+fn new_folder_keeps_policies_until_it_has_its_own() {
     let mut lab = Lab::new();
     fs::rename(&lab.folder.path, lab.data.path().join("moved")).unwrap();
     fs::create_dir_all(lab.folder.path.join(".git")).unwrap();
     assert_eq!(lab.after(60), "ab");
     lab.restart(&lab.folder.in_force.clone());
     assert_eq!(lab.after(60), "ab");
-    lab.assert_warning("is empty, so the last good network policies stay in force");
+    lab.write("README.md", "The policies follow.");
+    assert_eq!(lab.after(60), "ab");
+    lab.assert_warning("has no policy, so the last good network policies stay in force");
     lab.write("all.yaml", &policy("c"));
     assert_eq!((&*lab.after(6), lab.folder.warning()), ("c", None));
     fs::remove_file(&lab.file).unwrap();
     assert_eq!((&*lab.after(6), lab.folder.warning()), ("", None));
+}
+
+#[test]
+fn containers_wait_until_the_first_reading_is_whole() {
+    let mut lab = Lab::new();
+    fs::remove_dir_all(&lab.folder.path).unwrap();
+    // An agent of 0.6.0 has saved this for a missing folder.
+    lab.restart(&FolderPolicies::default());
+    let assert_held = |lab: &mut Lab, cause: &str| {
+        assert_eq!(lab.after(6), "");
+        let reason = lab.folder.hold_reason().unwrap();
+        assert!(reason.contains(cause), "{reason}");
+    };
+    assert_held(&mut lab, "policies does not exist");
+    lab.write("all.yaml", "");
+    assert_held(&mut lab, "policies has no policy");
+    lab.write("all.yaml", &policy("a").replace("podSelector", "podSelecter"));
+    assert_held(&mut lab, "unknown field");
+    lab.write("all.yaml", &policy("a"));
+    symlink(lab.data.path().join("later"), lab.folder.path.join("b.yaml")).unwrap();
+    assert_held(&mut lab, "b.yaml: ");
+
+    fs::write(lab.data.path().join("later"), policy("b")).unwrap();
+    assert_eq!((&*lab.after(1), lab.folder.hold_reason()), ("ab", None));
+}
+
+#[test]
+fn deleting_the_last_policy_holds_no_container() {
+    let mut lab = Lab::new();
+    fs::remove_file(&lab.file).unwrap();
+    assert_eq!(lab.after(6), "");
+    lab.restart(&lab.folder.in_force.clone());
+    assert_eq!(lab.folder.hold_reason(), None);
 }

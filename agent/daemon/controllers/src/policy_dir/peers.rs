@@ -1,0 +1,88 @@
+//! Holds new containers on a node that has no source of policies while its peers enforce some.
+//!
+//! Each node enforces the policies only for its own containers. So these would be unprotected on a node that
+//! has joined without `--policy-dir`.
+
+use std::time::Duration;
+
+use anyhow::Result;
+use tokio::sync::watch;
+use tokio::time::sleep;
+use weave_event_loop::EventLoopHandle;
+use weave_node::net::NodeNetwork;
+use weave_proto::Nickname;
+use weave_proto::text::abridged;
+use weave_reporting::notes::{Notes, ProblemKind};
+use weave_router::Router;
+use weave_settings::Settings;
+use weave_settings::resolve::Resolved;
+use weave_settings::table::POLICY_DIR;
+
+use super::content::FolderPolicies;
+
+/// The time between two checks while a new node waits for the listings that its neighbours have announced.
+const LISTINGS_INTERVAL: Duration = Duration::from_millis(50);
+/// The most peers that the problem names.
+const MAX_NAMED: usize = 5;
+
+/// The task that compares this node with its peers.
+pub struct PeerPolicies {
+    pub settings: watch::Receiver<Resolved>,
+    pub event_loop: EventLoopHandle,
+    pub label_changes: watch::Receiver<()>,
+    pub node: NodeNetwork,
+    /// Becomes true when the node has its address, and has been compared with the peers that it knew of by
+    /// then. New containers wait for that.
+    pub is_compared: watch::Sender<bool>,
+    pub notes: Notes,
+}
+
+impl PeerPolicies {
+    /// Runs until the agent stops.
+    pub async fn run(mut self) -> Result<()> {
+        let mut bridge = self.node.watch_bridge();
+        let empty_hash = FolderPolicies::default().hash();
+        loop {
+            // The address comes first, because the announcements of listings have arrived before it.
+            let has_address =
+                bridge.borrow_and_update().as_ref().is_some_and(|state| state.address.is_some());
+            self.label_changes.mark_unchanged();
+            let read = |router: &Router| (router.peers_with_policies(), router.awaits_first_labels());
+            let (peers, awaits_listings) = self.event_loop.read(read).await?;
+
+            let enforcing = peers.into_iter().filter(|(_, hash)| *hash != empty_hash).map(|(peer, _)| peer);
+            let settings = self.settings.borrow_and_update().settings.clone();
+            let reason = hold_reason(&settings, enforcing.collect());
+            self.notes.set(ProblemKind::MissingPolicyDir, reason);
+            if has_address && (!awaits_listings || has_chosen_policies(&settings)) {
+                self.is_compared.send_replace(true);
+            }
+
+            let is_compared = *self.is_compared.borrow();
+            tokio::select! {
+                changed = self.label_changes.changed() => changed?,
+                Ok(()) = self.settings.changed() => {}
+                Ok(()) = bridge.changed(), if !is_compared => {}
+                () = sleep(LISTINGS_INTERVAL), if has_address && !is_compared => {}
+            }
+        }
+    }
+}
+
+/// Returns whether the node has a source of policies, or the operator has switched them off there.
+const fn has_chosen_policies(settings: &Settings) -> bool {
+    settings.network.policy_dir.is_some() || settings.has_mesh_policies || settings.policies.no_policies
+}
+
+/// Returns why new containers must wait. `enforcing` are the peers that have policies.
+fn hold_reason(settings: &Settings, enforcing: Vec<Nickname>) -> Option<String> {
+    if enforcing.is_empty() || has_chosen_policies(settings) {
+        return None;
+    }
+    Some(format!(
+        "no container can start, because this node lacks the network policies of {}: to enforce them here, {}; to run \
+         without them, start the agent with --no-policies (or WEAVE_NO_POLICIES=true)",
+        abridged(enforcing, MAX_NAMED),
+        POLICY_DIR.advice("DIR", settings.is_locked)
+    ))
+}
