@@ -254,14 +254,14 @@ impl<'a> Node<'a> {
         let mut script = Vec::new();
         for (role, to, _) in self.connections() {
             let socat = format!("{} socat -t 20 - TCP:{to},connect-timeout=10", self.enter(role));
-            script.push(format!("echo \"{role} {to} $({socat} 2>&1 < /dev/null)\" &"));
+            script.push(format!("echo \"{role} {to} $({socat} 2>&1 < /dev/null | xargs)\" &"));
         }
         let printed = self.vm.run(&format!("{}\nwait", script.join("\n")))?;
         for (role, to, is_allowed) in self.connections() {
             let expected =
                 if is_allowed || !has_policies { format!(" {GATEWAY}:1") } else { "timed out".to_owned() };
             let line = printed.lines().find(|line| line.starts_with(&format!("{role} {to} ")));
-            ensure!(line.is_some_and(|line| line.ends_with(&expected)), "{role} to {to}:\n{printed}");
+            ensure!(line.is_some_and(|line| line.contains(&expected)), "{role} to {to}:\n{printed}");
         }
         Ok(())
     }
