@@ -61,14 +61,14 @@ tests:
         exp_samples:
           - {labels: '{alertname="WeaveNoAgents"}', value: 1}
 
-  - name: sleeve is slow only without encryption, and a relay only if the NATs allow better
+  - name: sleeve is slow only if encryption is not required, and a relay only if the NATs allow better
     interval: 1m
     input_series:
-      - series: weave_encryption_enabled{job="weave", instance="encrypts"}
+      - series: weave_encryption_required_paths{job="weave", instance="encrypts", method="sleeve"}
         values: 1x40
       - series: weave_paths{job="weave", instance="encrypts", method="sleeve"}
         values: 1x40
-      - series: weave_encryption_enabled{job="weave", instance="plain"}
+      - series: weave_encryption_required_paths{job="weave", instance="plain", method="sleeve"}
         values: 0x40
       - series: weave_paths{job="weave", instance="plain", method="sleeve"}
         values: 1x40

@@ -78,7 +78,7 @@ groups:
         expr: >-
           sum by (job, instance) (
             weave_paths{job="weave", method=~"quic|relay"} > 0
-            or weave_paths{job="weave", method="sleeve"} > 0 unless on (job, instance) weave_encryption_enabled == 1
+            or weave_paths{job="weave", method="sleeve"} - weave_encryption_required_paths > 0
           )
           unless on (job, instance) (
             weave_limited_paths{job="weave"} > 0 and on (job, instance) weave_problems{kind="slow_path"} == 0

@@ -29,6 +29,21 @@ pub enum CidrError {
     HostBits { first: IpAddr, prefix: u8, meant: Cidr },
 }
 
+/// The prefix length that providers usually give to one home, or to one network in a cloud.
+pub const IPV6_SITE_PREFIX: u8 = 56;
+
+/// Returns whether an address is outside the ranges for private networks (RFC 1918, 4193 and 6598), and is
+/// neither a loopback nor a link-local address.
+pub const fn is_public(addr: IpAddr) -> bool {
+    match addr.to_canonical() {
+        IpAddr::V4(ip) => {
+            let is_shared = matches!(ip.octets(), [100, 64..=127, ..]);
+            !(is_shared || ip.is_private() || ip.is_loopback() || ip.is_link_local())
+        }
+        IpAddr::V6(ip) => !(ip.is_unique_local() || ip.is_loopback() || ip.is_unicast_link_local()),
+    }
+}
+
 /// Returns the length in bits of an address of this family: 32 or 128.
 pub const fn family_bits(addr: IpAddr) -> u8 {
     match addr {

@@ -83,6 +83,7 @@ fn vxlan_method() -> MethodStatus {
         measuring_mtu: false,
         encrypted: false,
         encryption_required: false,
+        encryption_cause: None,
         via: None,
         by: None,
         blocked: Vec::new(),
@@ -190,7 +191,11 @@ fn router_status() -> RouterStatus {
         port: 6783,
         discovery: true,
         conn_limit: Some(200),
-        encryption: EncryptionStatus { data: DataEncryption::Disabled, control: ControlTrust::ClusterSecret },
+        encryption: EncryptionStatus {
+            data: DataEncryption::Disabled,
+            auto: true,
+            control: ControlTrust::ClusterSecret,
+        },
         targets: vec![
             TargetStatus { target: "10.0.0.2".to_owned(), problem: None },
             TargetStatus {

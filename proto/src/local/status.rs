@@ -30,7 +30,7 @@ pub use counters::{OverdueKeys, PeerTraffic, ReceivedTraffic, SessionStatus, Tun
 pub use flow_log::{FlowLogStatus, NamespaceConnections};
 pub use ipam::{AllocationStatus, IpamStatus, RemovalState, RemovedStatus, RingEntryStatus, ShareStatus};
 pub use membership::{InvitationState, InvitationStatus, MemberStatus, MembershipStatus, RevokedStatus};
-pub use method::{LossStatus, MethodName, MethodStatus, RejectedMethod};
+pub use method::{EncryptionCause, LossStatus, MethodName, MethodStatus, RejectedMethod};
 pub use node::{CacheState, DeniedPackets, FlowCacheStatus, NodeStatus, PolicyStatus, ShortcutStatus};
 pub use obstacle::{NatKind, NatStatus, Obstacle};
 pub use plaintext::PlaintextPeers;

@@ -47,8 +47,9 @@ impl Features {
     /// [`Donations`](super::Message::Donations), signatures, and differences of the allocator's state.
     pub const NEWS: Self = Self(1 << 7);
     /// In a [large mesh](super::is_large_mesh), two peers with this flag need no link while packets pass
-    /// directly between them. That is by [`Self::SLEEVE`] if either has [`Self::ENCRYPT`], and otherwise by
-    /// [`Self::FASTDP`]. Together with `ENCRYPT`, the flag also means that no peer is exempt from encryption.
+    /// directly between them. That is by [`Self::SLEEVE`] if either requires encryption, and otherwise by
+    /// [`Self::FASTDP`]. Together with [`Self::ENCRYPT`] or [`Self::AUTO_ENCRYPT`], the flag also means that the
+    /// peer has no trusted subnets.
     pub const SPARSE: Self = Self(1 << 8);
     /// Keeps the [`directory`](super::directory), and passes it on.
     pub const DIRECTORY: Self = Self(1 << 9);
@@ -81,6 +82,9 @@ impl Features {
     /// Has encrypted tunnels, and negotiates their keys with a neighbour by a
     /// [`MeshHandshake`](super::MeshHandshake) on their link.
     pub const RENEWAL: Self = Self(1 << 23);
+    /// Requires encryption with peers that it sees at a public address outside its own subnets, and sends
+    /// [`EncryptionTerms`](super::EncryptionTerms) to each neighbour.
+    pub const AUTO_ENCRYPT: Self = Self(1 << 24);
 
     /// What every agent has, and sends. Peers refuse a [`Hello`](super::Hello) without these features. Only
     /// that check may test them, because a stored peer keeps the features of its last advertisement.

@@ -4,11 +4,12 @@ use std::num::NonZeroUsize;
 use std::time::Duration;
 
 use weave_ipam::Mode;
-use weave_paths::EncryptionPolicy;
+use weave_paths::{EncryptionMode, EncryptionPolicy};
+use weave_proto::Cidr;
 use weave_proto::peer::Features;
 use weave_simnet::Conditions;
 
-use crate::world::{Access, NodeIndex, Setup, target};
+use crate::world::{Access, NodeIndex, Setup, addr, target};
 use crate::{TrafficCost, World};
 
 /// The range of the agents' default configuration.
@@ -33,10 +34,12 @@ pub struct JoinCost {
     pub in_all: TrafficCost,
 }
 
-/// Returns the default configuration of an agent.
+/// Returns the default configuration of an agent. All machines are in its subnet.
 pub fn default_setup() -> Setup {
     let features = Features::FASTDP.with(Features::SLEEVE).with(Features::QUIC).with(Features::RELAY);
-    Setup { features, conn_limit: NonZeroUsize::new(200), ..Setup::default() }
+    let own_subnets = Vec::from_iter(Cidr::containing(addr(0).ip(), 16));
+    let encryption = EncryptionPolicy { mode: EncryptionMode::Auto, trusted: Vec::new(), own_subnets };
+    Setup { features, encryption, conn_limit: NonZeroUsize::new(200) }
 }
 
 impl World {
@@ -65,7 +68,7 @@ impl World {
         let mut world = Self::large(seed);
         world.access = access;
         for _ in 0..peers {
-            let encryption = EncryptionPolicy { required: true, trusted: Vec::new() };
+            let encryption = EncryptionPolicy { mode: EncryptionMode::Always, ..EncryptionPolicy::default() };
             world.start_next(Setup { encryption, ..default_setup() });
         }
         world.run_with_probes(Duration::from_secs(300));

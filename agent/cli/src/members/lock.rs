@@ -177,7 +177,7 @@ fn remaining_gaps(status: &Status, preview: &LockPreview) -> Vec<&'static str> {
     }
     if router.encryption.data == DataEncryption::Disabled || router.plaintext_peers.is_some() {
         notes.push(
-            "the mesh stays unencrypted on some or all nodes, so other hosts can read and forge its packets. \
+            "the mesh stays unencrypted on some or all paths, so other hosts there can read and forge its packets. \
              Afterwards, run `weave set encrypt=true`",
         );
     } else if paths.any(|method| method.has_path() && !method.encrypted) {

@@ -9,7 +9,7 @@ use weave_ipam::{Allocation, Answer, Request};
 use weave_os::random::random_bytes;
 use weave_proto::peer::Query;
 use weave_proto::peer::labels::NodeLabels;
-use weave_proto::{PeerKey, PeerName};
+use weave_proto::{Cidr, PeerKey, PeerName};
 use weave_router::{QueryId, QueryResult, Question, Roster, RosterStep, Router};
 use weave_topology::Target;
 
@@ -86,6 +86,11 @@ impl EventLoopHandle {
     /// Removes peers to connect to. Returns when the change is on the disk.
     pub async fn forget(&self, targets: Vec<Target>) -> Result<(), EventLoopError> {
         self.commit(|done| Input::Forget { targets, done }).await
+    }
+
+    /// Replaces the subnets of this node's addresses.
+    pub async fn set_own_subnets(&self, subnets: Vec<Cidr>) {
+        self.notify(Input::OwnSubnets(subnets)).await;
     }
 
     /// Replaces the keys that the Nodes of the cluster list.

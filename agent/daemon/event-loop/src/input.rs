@@ -12,7 +12,7 @@ use weave_peer::PeerEvent;
 use weave_proto::peer::PodAddress;
 use weave_proto::peer::directory::Entries;
 use weave_proto::peer::labels::NodeLabels;
-use weave_proto::{PeerKey, PeerName};
+use weave_proto::{Cidr, PeerKey, PeerName};
 use weave_router::{QueryId, QueryResult, Question, Roster, RosterStep, Router};
 use weave_topology::{LookupError, Target};
 
@@ -66,6 +66,8 @@ pub enum Input {
     Forget { targets: Vec<Target>, done: CommitSender },
     /// The fingerprints of the accepted cluster secrets.
     Secrets(BTreeSet<u64>),
+    /// The subnets of this node's addresses.
+    OwnSubnets(Vec<Cidr>),
     /// The keys that the Kubernetes Nodes list.
     NodeKeys(BTreeSet<PeerKey>),
     /// The unreachable peers that own addresses, and that no Kubernetes Node names.

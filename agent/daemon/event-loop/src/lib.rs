@@ -239,6 +239,10 @@ impl EventLoop {
                 self.confirmations.push(done);
             }
             Input::Secrets(secrets) => self.router.handle_secrets(secrets, now),
+            Input::OwnSubnets(subnets) => {
+                self.router.handle_own_subnets(subnets, now);
+                self.status.mark_changed();
+            }
             Input::NodeKeys(keys) => self.router.set_node_keys(&keys, now),
             Input::DeletedNodes(peers) => self.status.set_deleted_nodes(peers),
             Input::Roster { stored, of_nodes, caller } => {

@@ -28,8 +28,8 @@ pub struct AgentContext {
     /// Whether the cluster migrates from another network. Then only a Node with a label gets the
     /// configuration.
     pub is_migrating: bool,
-    /// Whether the packets of pods pass through the agent.
-    pub carries_packets: bool,
+    /// Whether the packets of pods pass through the agent, wherever the peers are.
+    pub always_carries_packets: bool,
     /// Whether the operator has set the IPv6 prefix, even if only to `off`.
     pub has_ipv6_setting: bool,
     /// Whether the operator has set the pod CIDR.

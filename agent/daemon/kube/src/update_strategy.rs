@@ -1,16 +1,15 @@
 //! Warns if the DaemonSet would stop an agent that carries packets before its successor is on the node.
-//!
-//! The plain manifest does that, because Kubernetes 1.20 refuses the field `maxSurge`.
 
 use std::time::Duration;
 
 use weave_reporting::notes::ProblemKind;
+use weave_router::Router;
 
 use crate::Cluster;
 use crate::api::ApiErrorKind;
 use crate::context::AgentContext;
 
-/// Time between two requests while the warning lasts.
+/// Time between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The warning asks for a change of the manifest itself. After a `kubectl patch`, the next `kubectl apply`
@@ -19,13 +18,17 @@ const WARNING: &str = "an update with a wrong image or value would cut this node
     first: set the chart's value handover=true, or set maxSurge in your manifest as its comment says, and apply it";
 
 impl Cluster {
-    /// Warns until the DaemonSet has a safe strategy. An agent that may not read it, or has none, does not
-    /// warn.
+    /// Warns while the agent carries packets, until the DaemonSet has a safe strategy. An agent that may not
+    /// read it, or has none, does not warn.
     pub(super) async fn check_update_strategy(&self, context: &AgentContext) {
-        if !context.carries_packets {
-            return;
-        }
         loop {
+            // The event loop fails to answer only while the agent stops.
+            let Ok(encrypts) = context.event_loop.read(Router::needs_encryption).await else { return };
+            if !encrypts && !context.always_carries_packets {
+                context.notes.set(ProblemKind::UpdateStrategy, None);
+                tokio::time::sleep(CHECK_INTERVAL).await;
+                continue;
+            }
             match self.fetch_daemon_set(context.conflist.paths.names).await {
                 Ok(set) if set.stops_old_agent_first() => {
                     context.notes.set(ProblemKind::UpdateStrategy, Some(WARNING.to_owned()));

@@ -5,17 +5,17 @@ use std::num::{NonZeroU16, NonZeroU32, NonZeroUsize};
 use std::sync::Arc;
 use std::time::Instant;
 
-use anyhow::{Result, bail};
+use anyhow::{Context as _, Result, bail};
 use weave_controllers::membership::locked;
 use weave_controllers::membership::trust::TrustPlan;
 use weave_dataplane::driver::{DriverSettings, TunnelError};
 use weave_event_loop::status_publisher::StaticStatus;
 use weave_ipam::{Mode, RestoreError};
-use weave_node::net::NodeNetwork;
+use weave_node::net::{NodeNetwork, own};
 use weave_node::spec::{HostOptions, SourcePorts};
 use weave_os::random::random_bytes;
 use weave_os::time::unix_time;
-use weave_paths::Method;
+use weave_paths::{EncryptionMode, EncryptionPolicy, Method};
 use weave_peer::Secrets;
 use weave_policy::PodNetwork;
 use weave_proto::PeerName;
@@ -26,15 +26,26 @@ use weave_proto::peer::{Features, SUPPORTED_VERSIONS};
 use weave_router::Router;
 use weave_settings::table::DNS_DOMAIN;
 use weave_settings::table::RANGE;
-use weave_settings::{Accelerate, IpallocInit, Settings, Target};
+use weave_settings::{Accelerate, Encrypt, IpallocInit, Settings, Target};
 use weave_state_files::identity::{self, Identity};
 use weave_store::Loaded;
 
 use crate::tcp_port::TcpPortError;
 
-/// Returns whether the settings make packets pass through the agent, and not only through the kernel.
-pub(super) fn carries_packets(settings: &Settings) -> bool {
+/// Returns whether the settings make packets pass through the agent, wherever the peers are.
+pub(super) fn always_carries_packets(settings: &Settings) -> bool {
     settings.network.encrypt.is_always() || !settings.tunnels.allows(Method::FastDp)
+}
+
+/// Returns what the node requires of packets, with the subnets that it has now.
+pub(super) fn encryption_policy(settings: &Settings) -> Result<EncryptionPolicy> {
+    let mode = match settings.network.encrypt {
+        Encrypt::Never => EncryptionMode::Never,
+        Encrypt::Auto => EncryptionMode::Auto,
+        Encrypt::Always => EncryptionMode::Always,
+    };
+    let own_subnets = own::subnets(settings.names).context("cannot find the subnets of this node")?;
+    Ok(EncryptionPolicy { mode, trusted: settings.network.trusted_subnets.concat(), own_subnets })
 }
 
 /// Creates the router from the stored state. `founding` is the initial division of the pod CIDR, if a
@@ -75,10 +86,7 @@ pub(super) fn router(
         },
         ipam: weave_ipam::Config { me, signer, range: settings.network.range, mode, alone },
         restored: loaded.ipam,
-        encryption: weave_paths::EncryptionPolicy {
-            required: settings.network.encrypt.is_always(),
-            trusted: settings.network.trusted_subnets.concat(),
-        },
+        encryption: encryption_policy(settings)?,
         paths: loaded.paths,
         outside: loaded.outside,
         trust: loaded.trust,
@@ -118,7 +126,6 @@ fn features(settings: &Settings, has_tun: bool) -> Features {
         (has_tun && tunnels.allows(Method::Sleeve), Features::SLEEVE),
         (has_tun && tunnels.allows(Method::Quic), Features::QUIC),
         (has_tun && tunnels.allows_user_space(), Features::RELAY.with(Features::RENEWAL)),
-        (settings.network.encrypt.is_always(), Features::ENCRYPT),
         (settings.network.ipv6_prefix.is_some(), Features::IPV6),
         (dns_domain(settings).as_deref() == Some(DEFAULT_DOMAIN), Features::DEFAULT_DOMAIN),
         (settings.kubernetes.is_outside(), Features::OUTSIDE),
@@ -222,7 +229,7 @@ pub(super) fn static_status(
         tcp_port,
         discovery: !settings.mesh.no_discovery,
         conn_limit: settings.mesh.conn_limit.0.map(NonZeroU32::get),
-        encryption: EncryptionStatus { data, control },
+        encryption: EncryptionStatus { data, auto: settings.network.encrypt == Encrypt::Auto, control },
         warnings,
     }
 }

@@ -16,10 +16,12 @@ use weave_controllers::mesh_settings::restart::Restart;
 use weave_controllers::mesh_settings::start::StartSettings;
 use weave_controllers::migration::old_network;
 use weave_controllers::policy_dir::Folder;
+use weave_kernel::tun::open_clone_device;
 use weave_kube::Cluster;
 use weave_node::net::overlap::{self, RangeChoice};
 use weave_node::net::own::has_device;
 use weave_peer::Secrets;
+use weave_proto::Cidr;
 use weave_proto::names::USUAL;
 use weave_settings::resolve::Resolved;
 use weave_settings::sources::{Invocation, MeshValues, Source};
@@ -214,9 +216,24 @@ pub(crate) async fn check_successor(own: Invocation) -> Result<()> {
     Ok(())
 }
 
+/// Fails if the settings or the addresses of the known peers require encryption, and the node has no TUN device.
 fn check_tunnels(settings: &Settings) -> Result<()> {
-    if derived::carries_packets(settings) {
-        weave_kernel::tun::open_clone_device().context("this node cannot encrypt")?;
+    if derived::always_carries_packets(settings) {
+        open_clone_device().context("this node cannot encrypt")?;
+        return Ok(());
+    }
+
+    let policy = derived::encryption_policy(settings)?;
+    let peers = Store::preview(&settings.paths.data_dir, &machine(settings))?.peers;
+    let mut addresses = peers.iter().filter_map(|peer| Some(peer.underlay?.ip()));
+    if let Some(public) = addresses.find(|&address| policy.requires_encryption(address)) {
+        open_clone_device().with_context(|| {
+            format!(
+                "this node cannot encrypt its packets to the public address {public}. Make /dev/net/tun \
+                 available, or set --trusted-subnets={} if you trust the network between the two nodes",
+                Cidr::host(public)
+            )
+        })?;
     }
     Ok(())
 }

@@ -182,6 +182,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
 
     wiring.spawn_once("the warnings of damaged files", expire_damage_warnings(wiring.notes.clone()));
     wiring.watch_differences();
+    wiring.watch_own_subnets(settings);
     wiring.watch_networks(settings.kubernetes.cni_conf_dir.clone());
     wiring.spawn_migration_tasks(settings);
     wiring.watch_tcp_port(settings);
@@ -367,7 +368,7 @@ impl Wiring {
     fn report_obstacles(&self, settings: &Settings, trust: &TrustPlan, tunnel_error: Option<&TunnelError>) {
         self.notes.set(ProblemKind::HiddenPeerName, derived::hidden_peer_warning(settings, &trust.targets));
         if let Some(error) = tunnel_error
-            && derived::carries_packets(settings)
+            && derived::always_carries_packets(settings)
         {
             let note = format!("this node cannot encrypt: {error}; correct that, and restart the agent");
             self.notes.set(ProblemKind::NoTunnels, Some(note));

@@ -42,6 +42,7 @@ fn target_by(name: MethodName, silent: &[&str]) -> Target {
         measuring_mtu: false,
         encrypted: false,
         encryption_required: false,
+        encryption_cause: None,
         via: None,
         by: None,
         blocked: Vec::new(),

@@ -15,14 +15,14 @@
 //!
 //! The variants of [`Method`] are ordered from best to worst.
 
+mod encryption_policy;
 mod path;
 mod reason;
 mod select;
 mod table;
 
+pub use encryption_policy::{EncryptionMode, EncryptionPolicy};
 pub use path::{Method, Path, PathChange, Probe, ProbeReply, Transport, TransportEvent, Via};
 pub use reason::NoPath;
 pub use select::{Config, Output, Overlay, PathReport};
-pub use table::{
-    EncryptionPolicy, ForwardingTable, PeerInfo, PeerRoute, QuicRequest, RelayRoute, SavedPath, Vtep,
-};
+pub use table::{ForwardingTable, PeerInfo, PeerRoute, QuicRequest, RelayRoute, SavedPath, Vtep};

@@ -1,6 +1,11 @@
 //! Why a peer has no path, and why a path cannot be used, as `weave status` shows it.
 
-use weave_proto::Names;
+use std::net::IpAddr;
+
+use weave_proto::{Cidr, Names};
+
+const NO_TUNNEL: &str = "the two nodes have no encrypted method in common: allow sleeve or quic on both \
+    (--methods), and make /dev/net/tun available";
 
 /// Why a peer's pods cannot be reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -15,6 +20,10 @@ pub enum NoPath {
     NoCommonMethod,
     /// Encryption is required, and no encrypted method is supported by both nodes.
     NoEncryptedMethod,
+    /// The same, where this node requires encryption only because the peer has this public address.
+    NoTunnelToPublicAddress(IpAddr),
+    /// The same, where the peer requires it only because of this node's address.
+    NoTunnelFromPublicAddress,
     /// There are common methods, but no transport is up yet.
     NotReady,
     /// No path has replied yet.
@@ -33,9 +42,15 @@ impl NoPath {
                 format!("no direct link yet: open UDP {control_port} and {vxlan_port} between the two nodes")
             }
             Self::NoCommonMethod => "no common method: one of the two kernels has no VXLAN".to_owned(),
-            Self::NoEncryptedMethod => String::from(
-                "encryption is required, and the two nodes have no encrypted method in common: allow \
-                sleeve or quic on both (--methods), and make /dev/net/tun available",
+            Self::NoEncryptedMethod => format!("encryption is required, and {NO_TUNNEL}"),
+            Self::NoTunnelToPublicAddress(address) => format!(
+                "encryption is required with the public address {address}, and {NO_TUNNEL}. If you trust the \
+                network between them, set --trusted-subnets={} on this node",
+                Cidr::host(address)
+            ),
+            Self::NoTunnelFromPublicAddress => format!(
+                "the peer requires encryption with this node's public address, and {NO_TUNNEL}. If you trust \
+                the network between them, add that address to --trusted-subnets on the peer"
             ),
             Self::NotReady => "no method is ready yet".to_owned(),
             Self::NoReply => {

@@ -100,6 +100,8 @@ pub struct Overlay {
     names: &'static Names,
     own_features: Features,
     encryption: EncryptionPolicy,
+    /// This node's own addresses on its links.
+    link_sources: BTreeSet<IpAddr>,
     peers: BTreeMap<PeerName, Box<PeerState>>,
     early: EarlyPeers,
     relays: Relays,
@@ -139,6 +141,7 @@ impl Overlay {
             names: &USUAL,
             own_features: config.own_features,
             encryption: config.encryption,
+            link_sources: BTreeSet::new(),
             peers,
             early: EarlyPeers::default(),
             relays,

@@ -13,7 +13,7 @@ use weave_proto::local::status::Obstacle;
 use weave_proto::peer::Features;
 use weave_proto::{Cidr, PeerName};
 
-use crate::Path;
+use crate::{EncryptionMode, Path};
 
 /// What the mesh knows of a peer, from its present link or from an earlier one.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -34,6 +34,8 @@ pub struct PeerInfo {
     /// Whether the mesh is large, and the peer has no link with this one. Once `fastdp` has replied, it is
     /// probed only with traffic. With encryption or an obstacle, it also has a session only with traffic.
     pub is_distant: bool,
+    /// Whether the peer has a link with this one now.
+    pub is_linked: bool,
     /// What is between the two nodes. With any obstacle, `fastdp` is unlikely to work.
     pub obstacle: Option<Obstacle>,
     /// Whether the internet is between the two nodes, although there may be no obstacle.
@@ -41,6 +43,16 @@ pub struct PeerInfo {
 }
 
 impl PeerInfo {
+    pub(crate) const fn encryption_mode(&self) -> EncryptionMode {
+        if self.features.has(Features::ENCRYPT) {
+            EncryptionMode::Always
+        } else if self.features.has(Features::AUTO_ENCRYPT) {
+            EncryptionMode::Auto
+        } else {
+            EncryptionMode::Never
+        }
+    }
+
     /// Returns whether the link uses TCP. The method `quic` then does too, and needs no underlay address.
     pub(crate) fn has_tcp_link(&self) -> bool {
         self.obstacle == Some(Obstacle::Tcp)
@@ -67,25 +79,12 @@ pub struct SavedPath {
     /// Whether the peer had allowed unencrypted packets.
     #[serde(rename = "plain")]
     pub allows_plaintext: bool,
+    /// Whether the peer had forbidden them. Neither is set if it had not reported.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub forbids_plaintext: bool,
     /// The source address of the peer's VXLAN packets, if it differs from the underlay address.
     #[serde(rename = "source", default)]
     pub vxlan_source: Option<IpAddr>,
-}
-
-/// What this node requires of packets between nodes.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct EncryptionPolicy {
-    /// Whether packets must be encrypted.
-    pub required: bool,
-    /// Networks whose peers may exchange unencrypted packets with this node nevertheless.
-    pub trusted: Vec<Cidr>,
-}
-
-impl EncryptionPolicy {
-    /// Returns whether an address is in a trusted network.
-    pub fn trusts(&self, addr: IpAddr) -> bool {
-        self.trusted.iter().any(|network| network.contains(addr))
-    }
 }
 
 /// How packets reach all peers that have a path. Lists are sorted by peer, and equal knowledge gives equal
@@ -107,6 +106,8 @@ pub struct ForwardingTable {
     pub remote_peers: BTreeSet<PeerName>,
     /// Whether the mesh is large, which shows in [`PeerInfo::is_sparse`] of any peer.
     pub is_large: bool,
+    /// Whether the packets to the pods of any peer must be encrypted.
+    pub needs_encryption: bool,
 }
 
 impl ForwardingTable {

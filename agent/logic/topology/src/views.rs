@@ -123,6 +123,11 @@ impl Topology {
         self.links.in_use().map(|link| (link.peer(), link.id))
     }
 
+    /// Returns this node's own addresses on its links, before any NAT.
+    pub fn link_sources(&self) -> BTreeSet<IpAddr> {
+        self.links.in_use().filter_map(|link| Some(link.local?.ip().to_canonical())).collect()
+    }
+
     /// Returns the operator's targets.
     pub fn targets(&self) -> Vec<Target> {
         self.connector.targets()

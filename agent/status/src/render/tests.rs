@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use weave_proto::PeerUid;
 use weave_proto::local::status::{
-    AllocationStatus, ConnectionState, ConnectionStatus, MembershipStatus, MethodName, MethodStatus,
-    RemovalState, RemovedStatus, ShareStatus, Status, TunnelStatus,
+    AllocationStatus, ConnectionState, ConnectionStatus, EncryptionCause, MembershipStatus, MethodName,
+    MethodStatus, RemovalState, RemovedStatus, ShareStatus, Status, TunnelStatus,
 };
 
 use super::*;
@@ -29,7 +29,7 @@ fn summary_of_a_working_node() {
         Service: router
        Protocol: weave 1..1
            Name: 7a:3f:00:00:00:01(node1)
-     Encryption: disabled (packets of pods travel unencrypted)
+     Encryption: auto (no path is encrypted; one across the internet would be)
    ControlTrust: mesh secret (only nodes that have it can join)
   PeerDiscovery: enabled
         Targets: 2
@@ -90,7 +90,7 @@ fn summary_of_a_starting_agent() {
         Service: router
        Protocol: weave 1..1
            Name: 7a:3f:00:00:00:01(node1)
-     Encryption: disabled (packets of pods travel unencrypted)
+     Encryption: auto (no path is encrypted; one across the internet would be)
    ControlTrust: public secret (anybody who reaches the port can join)
   PeerDiscovery: disabled
         Targets: 0
@@ -220,6 +220,7 @@ fn connection_without_a_path_shows_the_reason() {
         measuring_mtu: false,
         encrypted: false,
         encryption_required: false,
+        encryption_cause: None,
         via: None,
         by: None,
         blocked: Vec::new(),
@@ -247,6 +248,7 @@ fn encrypted_and_relayed_paths_are_marked() {
         measuring_mtu: false,
         encrypted: true,
         encryption_required: true,
+        encryption_cause: Some(EncryptionCause::Setting),
         via: None,
         by: None,
         blocked: Vec::new(),
@@ -421,7 +423,8 @@ fn value_at_finds_a_value_by_json_pointer() {
     assert_eq!(at("/node/mtu"), Ok("1450\n".to_owned()));
     assert_eq!(
         at("/router/encryption"),
-        Ok("{\n  \"control\": \"cluster secret\",\n  \"data\": \"disabled\"\n}\n".to_owned())
+        Ok("{\n  \"auto\": true,\n  \"control\": \"cluster secret\",\n  \"data\": \"disabled\"\n}\n"
+            .to_owned())
     );
     let refusal = at("/router/connections/77/state").unwrap_err();
     assert!(refusal.contains("\"/router/connections\" has 5 items"), "{refusal}");

@@ -39,6 +39,9 @@ pub struct MethodStatus {
     pub encrypted: bool,
     /// Whether they must be.
     pub encryption_required: bool,
+    /// Why they must be. Missing if they need not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption_cause: Option<EncryptionCause>,
     /// The relay, if there is one.
     pub via: Option<PeerName>,
     /// The method that carries the packets to the relay, if there is one.
@@ -86,6 +89,31 @@ impl MethodStatus {
             Some(Obstacle::Nat) => method == MethodName::FastDp,
             Some(Obstacle::TwoNats | Obstacle::Tcp | Obstacle::NoUdp) => true,
         }
+    }
+}
+
+/// Why the packets between this node and a peer must be encrypted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+#[serde(rename_all = "snake_case")]
+pub enum EncryptionCause {
+    /// One of the two nodes has `--encrypt=true`.
+    Setting,
+    /// The peer has a public address outside this node's subnets.
+    PublicAddress,
+    /// The peer sees this node at a public address outside its own subnets.
+    Peer,
+    /// The path may cross the internet. The peer's address, or its decision, is not known.
+    Precaution,
+    /// A cause of a later version.
+    #[serde(other)]
+    Other,
+}
+
+impl EncryptionCause {
+    /// Returns whether the cause lasts. A precaution also applies for a moment while two nodes connect.
+    pub const fn is_certain(self) -> bool {
+        !matches!(self, Self::Precaution)
     }
 }
 

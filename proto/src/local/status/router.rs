@@ -58,21 +58,24 @@ pub struct RouterStatus {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct EncryptionStatus {
-    /// Whether packets of pods are encrypted.
+    /// Whether this node encrypts the packets of pods on all paths, except in trusted subnets.
     pub data: DataEncryption,
+    /// Whether it encrypts only those that cross the internet (`--encrypt=auto`).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub auto: bool,
     /// The secret that a peer needs to join the mesh.
     pub control: ControlTrust,
 }
 
-/// Whether packets of pods are encrypted.
+/// Whether a node encrypts the packets of pods on all paths.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum DataEncryption {
-    /// They are not encrypted.
+    /// It does not. The method of each peer says whether that path is encrypted.
     #[default]
     Disabled,
-    /// They are encrypted.
+    /// It does.
     Enabled,
 }
 

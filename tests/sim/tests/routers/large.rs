@@ -6,7 +6,7 @@ use std::num::NonZeroU16;
 use std::time::Duration;
 
 use weave_ipam::Mode;
-use weave_paths::{EncryptionPolicy, Method, Path, Via};
+use weave_paths::{EncryptionMode, EncryptionPolicy, Method, Path, Via};
 use weave_proto::PeerUid;
 use weave_proto::peer::{Advertisement, GossipVersion, Message};
 use weave_sim::gossip_mesh::GossipMesh;
@@ -286,7 +286,10 @@ fn long_mesh_heals_after_partitions_and_after_the_loss_of_most_peers() {
 fn agents_that_need_all_links_get_them() {
     let trusted = vec!["198.51.100.0/24".parse().expect("a network")];
     let special = [
-        Setup { encryption: EncryptionPolicy { required: true, trusted }, ..default_setup() },
+        Setup {
+            encryption: EncryptionPolicy { mode: EncryptionMode::Always, trusted, own_subnets: Vec::new() },
+            ..default_setup()
+        },
         Setup { conn_limit: None, ..default_setup() },
     ];
     let world = mesh(std::iter::repeat_n(default_setup(), PEERS - special.len()).chain(special));

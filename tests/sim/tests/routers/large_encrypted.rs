@@ -3,7 +3,7 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use weave_paths::{EncryptionPolicy, Method, Path, Via};
+use weave_paths::{EncryptionMode, EncryptionPolicy, Method, Path, Via};
 use weave_sim::large_mesh::default_setup;
 use weave_sim::world::{NodeIndex, Setup};
 use weave_sim::{Step, World};
@@ -18,7 +18,8 @@ const SLEEVE: Option<Path> = Some(Path::direct(Method::Sleeve));
 fn mesh(peers: usize, encrypts: impl Fn(NodeIndex) -> bool) -> World {
     let mut world = World::large(1);
     for node in 0..peers {
-        let encryption = EncryptionPolicy { required: encrypts(node), trusted: Vec::new() };
+        let mode = if encrypts(node) { EncryptionMode::Always } else { EncryptionMode::Auto };
+        let encryption = EncryptionPolicy { mode, ..default_setup().encryption };
         world.start_next(Setup { encryption, conn_limit: NonZeroUsize::new(PEERS - 1), ..default_setup() });
     }
     world.run_with_probes(45 * SECOND);

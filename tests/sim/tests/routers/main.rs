@@ -5,6 +5,7 @@ mod directory;
 mod faults;
 mod large;
 mod large_encrypted;
+mod large_internet;
 mod locked;
 mod mesh;
 mod paths;

@@ -5,7 +5,7 @@
 use std::num::NonZeroUsize;
 use std::time::Duration;
 
-use weave_paths::{EncryptionPolicy, Method, Path};
+use weave_paths::{EncryptionMode, EncryptionPolicy, Method, Path};
 use weave_proto::peer::Features;
 use weave_sim::World;
 use weave_sim::world::{DEAD_LINK_TIMEOUT, NodeIndex, Setup, Step};
@@ -21,7 +21,13 @@ const MESSAGES: Duration = Duration::from_millis(80);
 const SETTLED: u64 = 10;
 
 fn encryption(trusted: &[&str]) -> EncryptionPolicy {
-    EncryptionPolicy { required: true, trusted: trusted.iter().filter_map(|net| net.parse().ok()).collect() }
+    let trusted = trusted.iter().filter_map(|net| net.parse().ok()).collect();
+    EncryptionPolicy { mode: EncryptionMode::Always, trusted, own_subnets: Vec::new() }
+}
+
+fn auto(own_subnet: &str) -> EncryptionPolicy {
+    let own_subnets = Vec::from_iter(own_subnet.parse().ok());
+    EncryptionPolicy { mode: EncryptionMode::Auto, trusted: Vec::new(), own_subnets }
 }
 
 fn setups() -> Vec<(&'static str, Setup)> {
@@ -31,8 +37,10 @@ fn setups() -> Vec<(&'static str, Setup)> {
         ("encrypted", Setup { encryption: encryption(&[]), ..plain.clone() }),
         (
             "encrypted but in the trusted network",
-            Setup { encryption: encryption(&["192.0.2.0/24"]), ..plain.clone() },
+            Setup { encryption: encryption(&["198.18.0.0/24"]), ..plain.clone() },
         ),
+        ("auto in one LAN", Setup { encryption: auto("198.18.0.0/24"), ..plain.clone() }),
+        ("auto across the internet", Setup { encryption: auto("192.0.2.0/24"), ..plain.clone() }),
         ("only fastdp", Setup { features: Features::FASTDP, ..Setup::default() }),
         ("only quic", Setup { features: Features::QUIC.with(Features::RELAY), ..Setup::default() }),
         ("one connection", Setup { conn_limit: NonZeroUsize::new(1), ..plain }),
@@ -62,8 +70,7 @@ fn paths(world: &World) -> Vec<Option<Path>> {
 /// Returns whether one of two nodes requires encryption between them.
 fn requires_encryption(world: &World, (one, other): (NodeIndex, NodeIndex)) -> bool {
     let requires = |at: NodeIndex, peer: NodeIndex| {
-        let encryption = &world.machine(at).setup.encryption;
-        encryption.required && !encryption.trusts(world.machine(peer).addr.ip())
+        world.machine(at).setup.encryption.requires_encryption(world.machine(peer).addr.ip())
     };
     requires(one, other) || requires(other, one)
 }

@@ -6,4 +6,5 @@ pub mod ipv6;
 pub(crate) mod ipv6_history;
 pub mod lost_replies;
 pub mod node_sync;
+pub mod own_subnets;
 pub mod shared_limits;

@@ -24,6 +24,7 @@ use weave_kernel::names::Mac;
 use weave_node::net::NodeNetwork;
 use weave_node::policy::PolicyHandle;
 use weave_node::spec::{HostOptions, NodeSpec};
+use weave_paths::ForwardingTable;
 use weave_proto::PeerName;
 use weave_proto::local::status::NodeStatus;
 use weave_reporting::notes::Notes;
@@ -49,7 +50,7 @@ pub struct NodeConfig {
     pub data_dir: PathBuf,
     /// The operator's MTU. With `None`, it is derived from the underlay.
     pub mtu: Option<u32>,
-    /// Whether packets are encrypted. The MTU then leaves room for that from the start.
+    /// Whether the settings encrypt all paths. The MTU then leaves room for that even without a peer.
     pub encrypts: bool,
     /// Whether the node has the TUN device for encrypted tunnels.
     pub has_tun: bool,
@@ -190,14 +191,17 @@ impl NodeSync {
     /// Returns whether the underlay's MTU has changed. That causes a snapshot only if a path's MTU follows.
     fn has_outdated_mtu(&self) -> bool {
         let snapshot = self.handles.snapshots.borrow().clone();
-        let wanted = snapshot.map(|snapshot| self.pod_mtu(&underlay_addresses(&snapshot.table)));
+        let wanted = snapshot.map(|snapshot| self.pod_mtu(&snapshot.table));
         wanted != self.applied_mtu
     }
 
-    /// Returns the MTU for new pods, if the peers have these underlay addresses.
-    fn pod_mtu(&self, underlay: &[IpAddr]) -> u32 {
-        let overhead = if self.config.encrypts { ENCRYPTION_OVERHEAD } else { 0 };
-        self.config.mtu.unwrap_or_else(|| derived_mtu(self.config.initial_options.names, underlay) - overhead)
+    /// Returns the MTU for new pods. It fits the paths to all peers.
+    fn pod_mtu(&self, table: &ForwardingTable) -> u32 {
+        let overhead = if self.config.encrypts || table.needs_encryption { ENCRYPTION_OVERHEAD } else { 0 };
+        let underlay = underlay_addresses(table);
+        self.config
+            .mtu
+            .unwrap_or_else(|| derived_mtu(self.config.initial_options.names, &underlay) - overhead)
     }
 
     fn has_outdated_translations(&self) -> bool {
@@ -227,7 +231,7 @@ impl NodeSync {
 
     fn build_spec(&self, snapshot: NodeSnapshot) -> NodeSpec {
         let underlay = underlay_addresses(&snapshot.table);
-        let mtu = self.pod_mtu(&underlay);
+        let mtu = self.pod_mtu(&snapshot.table);
         // A peer drops packets with a pod's address that arrive outside the overlay. So packets to peers are
         // masqueraded even in the networks of `no_masquerade`.
         let is_in_no_masquerade = |address: &IpAddr| {

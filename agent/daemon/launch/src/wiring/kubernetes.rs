@@ -73,7 +73,7 @@ impl Wiring {
             },
             cni_conf_dir: settings.kubernetes.cni_conf_dir.clone(),
             is_migrating: settings.migration.migrate_from.is_some(),
-            carries_packets: crate::derived::carries_packets(&self.settings.borrow().settings),
+            always_carries_packets: crate::derived::always_carries_packets(&self.settings.borrow().settings),
             has_ipv6_setting: self.settings.borrow().chosen(&IPV6_PREFIX).source.is_explicit(),
             has_range_setting: self.settings.borrow().chosen(&RANGE).source.is_explicit(),
             founding,

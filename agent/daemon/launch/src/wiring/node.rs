@@ -99,7 +99,7 @@ impl Wiring {
             bridge_mac: own::bridge_mac(settings.names)?,
             data_dir: settings.paths.data_dir.clone(),
             mtu: settings.network.mtu.0.map(|mtu| u32::from(mtu.get())),
-            encrypts: derived::carries_packets(settings),
+            encrypts: derived::always_carries_packets(settings),
             has_tun: parts.has_tun,
             is_ipv6_only: settings.ipam.ipv6_only,
             ends_multicast,

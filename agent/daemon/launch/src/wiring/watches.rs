@@ -2,7 +2,7 @@
 
 use weave_controllers::mesh_settings::differences;
 use weave_controllers::migration::{old_network, weave_net_pods};
-use weave_controllers::network::diverted_port;
+use weave_controllers::network::{diverted_port, own_subnets};
 use weave_settings::Settings;
 
 use super::Wiring;
@@ -18,6 +18,12 @@ impl Wiring {
             self.notes.clone(),
         );
         self.spawn("the comparison of settings", task);
+    }
+
+    /// Starts the task that reports the node's subnets to the router.
+    pub(super) fn watch_own_subnets(&mut self, settings: &Settings) {
+        let task = own_subnets::watch(settings.names, self.event_loop.clone());
+        self.spawn("the watch of the node's subnets", task);
     }
 
     /// Starts the task that warns if a rule of DNAT takes the TCP port.

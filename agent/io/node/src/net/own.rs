@@ -1,14 +1,17 @@
-//! Finds the node's own addresses, and the MAC address for the bridge.
+//! Finds the node's own addresses and subnets, and the MAC address for the bridge.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use netlink_packet_route::RouteNetlinkMessage;
+use netlink_packet_route::address::{AddressAttribute, AddressMessage};
 use netlink_packet_route::route::RouteType;
 use rustix::io::Errno;
+use rustix::net::netdevice::index_to_name;
 use weave_kernel::names::{BRIDGE_MAC, Mac, is_own_device};
 use weave_kernel::{KernelError, Netlink, errno, sys};
 use weave_nftables::IpFamily;
-use weave_proto::Names;
+use weave_proto::{Cidr, Names};
 
 use super::listings::{self, LOCAL_TABLE};
 use super::observe::{self, RouteAttributes};
@@ -45,6 +48,34 @@ pub(crate) fn local_addresses(
         }
     }
     Ok(addresses)
+}
+
+/// Returns the subnets of the node's addresses, sorted. It leaves out those of the agent's own devices, and
+/// single IPv4 addresses. These have no neighbours, and kube-proxy can add thousands of them.
+///
+/// # Errors
+/// Returns an error if the kernel's state cannot be read.
+pub fn subnets(names: &Names) -> Result<Vec<Cidr>, KernelError> {
+    let rtnetlink = Netlink::open_route()?;
+    // A device without a name has just been deleted.
+    let is_underlay = |index| index_to_name(&rtnetlink, index).is_ok_and(|name| !is_own_device(names, &name));
+
+    let mut subnets = BTreeSet::new();
+    let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());
+    for reply in rtnetlink.list_objects("addresses", request)? {
+        let RouteNetlinkMessage::NewAddress(message) = reply else { continue };
+        for attribute in &message.attributes {
+            // On a point-to-point link, this attribute has the far end, to which the prefix length applies.
+            if let AddressAttribute::Address(address) = attribute
+                && let Some(subnet) = Cidr::containing(*address, message.header.prefix_len)
+                && (address.is_ipv6() || subnet.len() > 1)
+                && is_underlay(message.header.index)
+            {
+                subnets.insert(subnet);
+            }
+        }
+    }
+    Ok(subnets.into_iter().collect())
 }
 
 /// Returns whether the node has a device with this name. A failed lookup is logged, and finds no device.

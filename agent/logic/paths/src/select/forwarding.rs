@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use weave_proto::PeerName;
+use weave_proto::local::status::EncryptionCause;
 use weave_proto::peer::Features;
 
 use super::Overlay;
@@ -24,6 +25,7 @@ pub(super) struct TableInputs {
     pub(super) awaits_path: bool,
     quic_need: QuicNeed,
     relay_path: Option<Path>,
+    encryption_cause: Option<EncryptionCause>,
 }
 
 impl From<&PeerState> for TableInputs {
@@ -35,6 +37,7 @@ impl From<&PeerState> for TableInputs {
             awaits_path: state.awaits_path(),
             quic_need: state.quic_need,
             relay_path: relay_path(state),
+            encryption_cause: state.last_encryption_cause,
         }
     }
 }
@@ -64,6 +67,8 @@ impl Overlay {
                 QuicNeed::Immediate => table.quic_requests.push(QuicRequest { peer, immediate: true }),
             }
             table.is_large |= state.info.is_sparse;
+            table.needs_encryption |= !state.info.ranges.is_empty()
+                && self.encryption_cause(state).is_some_and(EncryptionCause::is_certain);
         }
         self.add_vteps(&mut table);
         table
@@ -71,11 +76,11 @@ impl Overlay {
 
     /// Adds the peers to which VXLAN may be sent, and the addresses from which it is accepted.
     fn add_vteps(&self, table: &mut ForwardingTable) {
-        let encrypting = self.peers.values().filter(|state| self.requires_encryption(state));
+        let encrypting = self.peers.values().filter(|state| self.encryption_cause(state).is_some());
         let must_encrypt: BTreeSet<IpAddr> = encrypting.filter_map(|state| state.info.underlay).collect();
 
         for (&peer, state) in &self.peers {
-            if self.requires_encryption(state) || !self.both_support_vxlan(state) {
+            if self.encryption_cause(state).is_some() || !self.both_support_vxlan(state) {
                 continue;
             }
             let (Some(underlay), Some(overlay)) = (state.info.underlay, state.info.overlay) else { continue };
@@ -97,12 +102,11 @@ impl Overlay {
         self.own_features.has(Features::FASTDP) && state.info.features.has(Features::FASTDP)
     }
 
-    /// If this node requires encryption, it accepts VXLAN only from trusted networks. It never accepts VXLAN
-    /// from the address of a peer that must encrypt, even if another peer has the same address: both may be
-    /// behind one router.
+    /// This node accepts VXLAN only from addresses with which its policy requires no encryption. It never
+    /// accepts VXLAN from the address of a peer that must encrypt, even if another peer has the same address:
+    /// both may be behind one router.
     fn accepts_vxlan(&self, source: IpAddr, must_encrypt: &BTreeSet<IpAddr>) -> bool {
-        let is_trusted = !self.encryption.required || self.encryption.trusts(source);
-        is_trusted && !must_encrypt.contains(&source)
+        !self.encryption.requires_encryption(source) && !must_encrypt.contains(&source)
     }
 
     /// Returns the route to a peer's pods, or why they cannot be reached.
@@ -144,7 +148,7 @@ impl Overlay {
         SelectionContext {
             names: self.names,
             own_features: self.own_features,
-            encryption_required: self.requires_encryption(state),
+            encryption_cause: self.encryption_cause(state),
             relays: &self.relays,
         }
     }

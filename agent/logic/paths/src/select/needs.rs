@@ -15,7 +15,7 @@ impl PeerState {
     /// Returns whether the peer has a session only while it has traffic.
     pub(super) fn has_session_on_demand(&self, context: &SelectionContext<'_>) -> bool {
         self.info.is_distant
-            && (context.encryption_required || self.is_remote())
+            && (context.requires_encryption() || self.is_remote())
             && self.is_permitted(PathId::SLEEVE, context)
     }
 

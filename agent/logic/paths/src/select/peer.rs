@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Instant;
 
+use weave_proto::local::status::EncryptionCause;
 use weave_proto::peer::Features;
 use weave_proto::{Names, PeerName};
 
@@ -18,7 +19,7 @@ use super::pmtu::{Pmtu, Usage};
 use super::relays::Relays;
 use super::traffic::Traffic;
 use crate::reason::Unusable;
-use crate::{Method, Path, PeerInfo, SavedPath, Transport, Via};
+use crate::{EncryptionMode, Method, Path, PeerInfo, SavedPath, Transport, Via};
 
 /// A peer's place in the [survey](super::survey), the queue in which idle peers wait for their first probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -151,14 +152,19 @@ impl SelectedPath {
 pub(crate) struct SelectionContext<'a> {
     pub(crate) names: &'static Names,
     pub(crate) own_features: Features,
-    pub(crate) encryption_required: bool,
+    /// Why packets must be encrypted. `None` if they need not be.
+    pub(crate) encryption_cause: Option<EncryptionCause>,
     pub(super) relays: &'a Relays,
 }
 
 impl SelectionContext<'_> {
+    pub(super) const fn requires_encryption(&self) -> bool {
+        self.encryption_cause.is_some()
+    }
+
     /// Returns the best path that the rules for encryption allow.
     pub(super) const fn best_path(&self) -> PathId {
-        if self.encryption_required { PathId::SLEEVE } else { PathId::FASTDP }
+        if self.requires_encryption() { PathId::SLEEVE } else { PathId::FASTDP }
     }
 }
 
@@ -177,6 +183,8 @@ pub(crate) struct PeerState {
     pub(crate) info: PeerInfo,
     /// Whether the peer allows unencrypted packets, if it has said so.
     pub(crate) allows_plaintext: Option<bool>,
+    /// The cause at the last selection. A change concerns the forwarding table even if the path stays.
+    pub(super) last_encryption_cause: Option<EncryptionCause>,
     /// The source address of the peer's VXLAN packets, as the peer reports it.
     pub(crate) vxlan_source: Option<IpAddr>,
     pub(crate) transports: BTreeMap<Transport, TransportState>,
@@ -203,10 +211,9 @@ pub(crate) struct PeerState {
 impl PeerState {
     /// Restores the path that was selected before the agent restarted.
     pub(crate) fn restored(saved: SavedPath) -> Self {
+        let has_terms = saved.allows_plaintext || saved.forbids_plaintext;
         Self {
-            // A stored `false` may also mean that the peer has not reported. Its features decide until it
-            // does.
-            allows_plaintext: if saved.allows_plaintext { Some(true) } else { None },
+            allows_plaintext: has_terms.then_some(saved.allows_plaintext),
             vxlan_source: saved.vxlan_source,
             selected: saved.path.map(|path| SelectedPath {
                 id: PathId::of(path),
@@ -222,9 +229,11 @@ impl PeerState {
     pub(super) fn set_info(&mut self, info: PeerInfo) -> bool {
         let old = std::mem::replace(&mut self.info, info);
         let new = &self.info;
-        // A peer that no longer encrypts does not report whether it allows unencrypted packets. Forget its
-        // last report.
-        if old.features.has(Features::ENCRYPT) && !new.features.has(Features::ENCRYPT) {
+        // Terms are valid only for the peer's mode. On a link, new ones replace them, and may have arrived
+        // already. A peer that never encrypts sends none.
+        let (old_mode, new_mode) = (old.encryption_mode(), new.encryption_mode());
+        let gets_new_terms = new.is_linked && new_mode != EncryptionMode::Never;
+        if old_mode != EncryptionMode::Never && old_mode != new_mode && !gets_new_terms {
             self.allows_plaintext = None;
         }
         // Replies from the peer's former address prove nothing. An idle distant peer that has replied is not
@@ -269,7 +278,7 @@ impl PeerState {
         match id {
             PathId::Direct(method) => {
                 self.require_feature(method.feature(), context)?;
-                if method == Method::FastDp && context.encryption_required {
+                if method == Method::FastDp && context.requires_encryption() {
                     return Err(Unusable::Unencrypted);
                 }
                 if method == Method::FastDp && self.info.underlay.is_none() {

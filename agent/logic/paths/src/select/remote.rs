@@ -26,7 +26,7 @@ impl PeerState {
     /// Returns whether `fastdp` is selected for a better reason than a guess. It passes a NAT that forwards
     /// all ports. Lost probes do not count, because the peer's kernel forwards packets while its agent is
     /// stopped.
-    fn has_working_fastdp(&self) -> bool {
+    pub(super) fn has_working_fastdp(&self) -> bool {
         self.selected.is_some_and(|selected| {
             selected.id == PathId::FASTDP
                 && matches!(selected.basis, SelectionBasis::Alive | SelectionBasis::Restored)

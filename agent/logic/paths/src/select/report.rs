@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use weave_proto::local::status::{LossStatus, Obstacle, RejectedMethod};
+use weave_proto::local::status::{EncryptionCause, LossStatus, Obstacle, RejectedMethod};
 use weave_proto::{Names, PeerName};
 
 use super::Overlay;
@@ -31,8 +31,8 @@ pub struct PathReport {
     pub silence: Option<Duration>,
     /// The recent packet loss. `None` if the path has had too little traffic.
     pub loss: Option<LossStatus>,
-    /// Whether packets must be encrypted.
-    pub encryption_required: bool,
+    /// Why packets must be encrypted. `None` if they need not be.
+    pub encryption_cause: Option<EncryptionCause>,
     /// The other paths, best first.
     pub rejected: Vec<RejectedMethod>,
 }
@@ -68,7 +68,7 @@ impl Overlay {
             round_trip: selected_state.and_then(|path| path.health.round_trip),
             silence: silent_path.map(|path| now.saturating_duration_since(path.health.last_reply_or_start())),
             loss: loss.and_then(|loss| loss.meter.status(now)),
-            encryption_required: context.encryption_required,
+            encryption_cause: context.encryption_cause,
             rejected: rejected_paths(state, selected_id, &context, now),
         })
     }
@@ -99,7 +99,12 @@ impl PeerState {
         if self.path_ids().any(|id| self.is_permitted(id, context)) {
             return NoPath::NotReady;
         }
-        if context.encryption_required { NoPath::NoEncryptedMethod } else { NoPath::NoCommonMethod }
+        match (context.encryption_cause, self.info.underlay) {
+            (None, _) => NoPath::NoCommonMethod,
+            (Some(EncryptionCause::PublicAddress), Some(address)) => NoPath::NoTunnelToPublicAddress(address),
+            (Some(EncryptionCause::Peer), _) => NoPath::NoTunnelFromPublicAddress,
+            (Some(_), _) => NoPath::NoEncryptedMethod,
+        }
     }
 }
 
@@ -195,13 +200,24 @@ fn selection_reason(
 
     let PathId::Direct(method) = selected.id else { return "no direct path replies".to_owned() };
     let lacks_session = selected.is_assumed_sleeve() && health.is_none();
-    match method {
-        Method::FastDp => "direct, encryption not required".to_owned(),
-        Method::Sleeve if !context.encryption_required => why_not(Method::FastDp, state, context, now),
-        Method::Sleeve if lacks_session => "encryption required, the first packet opens a session".to_owned(),
-        Method::Sleeve => "encryption required".to_owned(),
-        Method::Quic if state.info.has_tcp_link() => "over TCP".to_owned(),
-        Method::Quic => why_not(Method::Sleeve, state, context, now),
+    match (method, context.encryption_cause) {
+        (Method::FastDp, _) => "direct, encryption not required".to_owned(),
+        (Method::Sleeve, None) => why_not(Method::FastDp, state, context, now),
+        (Method::Sleeve, Some(cause)) if lacks_session => {
+            format!("{}, the first packet opens a session", requirement(cause))
+        }
+        (Method::Sleeve, Some(cause)) => requirement(cause).to_owned(),
+        (Method::Quic, _) if state.info.has_tcp_link() => "over TCP".to_owned(),
+        (Method::Quic, _) => why_not(Method::Sleeve, state, context, now),
+    }
+}
+
+const fn requirement(cause: EncryptionCause) -> &'static str {
+    match cause {
+        EncryptionCause::Setting | EncryptionCause::Other => "encryption required",
+        EncryptionCause::PublicAddress => "encryption required: public address in another subnet",
+        EncryptionCause::Peer => "encryption required: the peer sees this node at a public address",
+        EncryptionCause::Precaution => "encryption required: the path may cross the internet",
     }
 }
 

@@ -85,10 +85,10 @@ impl PeerState {
     /// Returns whether a path must not be used any more, even if there is no other.
     fn must_give_up(&self, selected: SelectedPath, context: &SelectionContext<'_>) -> bool {
         let id = selected.id;
-        let lacks_encryption = context.encryption_required && !id.is_encrypted();
+        let lacks_encryption = context.requires_encryption() && !id.is_encrypted();
         // `sleeve` is assumed to work only because encryption is required, or the peer is remote.
         let is_assumed_in_vain =
-            !context.encryption_required && !self.is_remote() && selected.is_assumed_sleeve();
+            !context.requires_encryption() && !self.is_remote() && selected.is_assumed_sleeve();
         let is_unsupported = matches!(
             self.permitted(id, context),
             Err(Unusable::UnsupportedHere | Unusable::UnsupportedByPeer)

@@ -1,5 +1,6 @@
 //! Tests one node's path selection in a simulated network, whose paths can fail, lose packets and change their MTU.
 
+mod internet;
 mod loss;
 mod notifications;
 mod on_demand;
@@ -18,7 +19,7 @@ use weave_proto::peer::{EncryptionTerms, Features};
 use weave_proto::{Cidr, PeerName};
 
 use super::*;
-use crate::{ForwardingTable, Method, Path, PeerInfo};
+use crate::{EncryptionMode, ForwardingTable, Method, Path, PeerInfo};
 
 const PEER: PeerName = PeerName::from_bits([2, 0, 0, 0, 0, 7]);
 const HOP: PeerName = PeerName::from_bits([2, 0, 0, 0, 0, 8]);
@@ -49,6 +50,7 @@ fn peer_info(peer: PeerName) -> PeerInfo {
         is_in_other_network: false,
         is_sparse: false,
         is_distant: false,
+        is_linked: false,
         features: ALL,
         underlay: Some(underlay(peer)),
         overlay: Some(format!("10.40.0.{}", peer.mac()[5]).parse().unwrap()),
@@ -59,7 +61,7 @@ fn peer_info(peer: PeerName) -> PeerInfo {
 
 fn encrypting(trusted: &[&str]) -> EncryptionPolicy {
     let trusted: Vec<Cidr> = trusted.iter().map(|net| net.parse().unwrap()).collect();
-    EncryptionPolicy { required: true, trusted }
+    EncryptionPolicy { mode: EncryptionMode::Always, trusted, own_subnets: Vec::new() }
 }
 
 /// A node, its clock, and the network between it and its peers.

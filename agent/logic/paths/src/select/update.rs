@@ -73,6 +73,7 @@ impl Overlay {
         let needed_session = state.session_until.is_some();
 
         let context = self.context(state);
+        state.last_encryption_cause = context.encryption_cause;
         state.refresh_paths(&context, now);
         state.select_path(&context, now);
         state.update_session_need(&context, now);
@@ -126,11 +127,18 @@ impl Overlay {
             path: state.selected.map(|selected| selected.path),
             mtu: state.selected.and_then(|selected| selected.mtu),
             allows_plaintext: state.allows_plaintext == Some(true),
+            forbids_plaintext: state.allows_plaintext == Some(false),
             vxlan_source: state.vxlan_source.filter(|&source| Some(source) != state.info.underlay),
         };
         // A new peer is stored only once there is something to restore.
-        let empty =
-            SavedPath { peer: name, path: None, mtu: None, allows_plaintext: false, vxlan_source: None };
+        let empty = SavedPath {
+            peer: name,
+            path: None,
+            mtu: None,
+            allows_plaintext: false,
+            forbids_plaintext: false,
+            vxlan_source: None,
+        };
         let before = self.saved.insert(name, saved).unwrap_or(empty);
         if before != saved {
             self.outputs.push_back(Output::Persist(saved));

@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use weave_paths::{Method, Overlay, ProbeReply, TransportEvent};
-use weave_proto::PeerName;
+use weave_proto::{Cidr, PeerName};
 
 use super::Router;
 
@@ -29,6 +29,12 @@ impl Router {
         if self.topology.link_to(peer).is_none() {
             self.overlay_for_event(now).handle_vxlan_source(peer, addr, now);
         }
+    }
+
+    /// Handles the present subnets of this node's addresses. They decide this node's terms.
+    pub fn handle_own_subnets(&mut self, subnets: Vec<Cidr>, now: Instant) {
+        self.overlay_for_event(now).handle_own_subnets(subnets, now);
+        self.unpublished.note_other();
     }
 
     /// Handles the new address from which a peer's encrypted packets come.

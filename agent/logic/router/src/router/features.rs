@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use weave_paths::{Method, Path};
+use weave_paths::{EncryptionMode, Method, Path};
 use weave_proto::peer::Features;
 
 use crate::Config;
@@ -24,8 +24,10 @@ pub(super) fn advertised(config: &Config) -> Features {
     if config.members.is_enabled {
         features = features.with(Features::MEMBERS);
     }
-    if config.encryption.required {
-        features = features.with(Features::ENCRYPT);
+    match config.encryption.mode {
+        EncryptionMode::Never => {}
+        EncryptionMode::Auto => features = features.with(Features::AUTO_ENCRYPT),
+        EncryptionMode::Always => features = features.with(Features::ENCRYPT),
     }
     // A sparse peer has only a few links in a large mesh. So it must reach the others without a link, must be
     // allowed to choose whom it dials, and must have a limit on its links.
@@ -38,10 +40,11 @@ pub(super) fn advertised(config: &Config) -> Features {
 /// Returns whether this node can exchange packets with a peer with which it has no link.
 fn works_without_link(config: &Config) -> bool {
     let features = config.topology.features;
-    if config.encryption.required {
-        // With trusted subnets, two peers must agree whether to encrypt. Only a link carries that message.
-        features.has(Features::SLEEVE) && config.encryption.trusted.is_empty()
-    } else {
-        features.has(Features::FASTDP)
+    // With trusted subnets, no peer can predict this node's terms. Only a link carries that message.
+    let is_predictable = config.encryption.trusted.is_empty();
+    match config.encryption.mode {
+        EncryptionMode::Never => features.has(Features::FASTDP),
+        EncryptionMode::Auto => features.has(Features::FASTDP) && is_predictable,
+        EncryptionMode::Always => features.has(Features::SLEEVE) && is_predictable,
     }
 }

@@ -52,6 +52,7 @@ impl Router {
         // The overlay comes first, because all later steps read its results.
         if changes.affect_mesh() {
             self.update_overlay(&changes.peers, now);
+            self.overlay.handle_link_sources(self.topology.link_sources(), now);
             self.send_terms();
         }
         self.publish_sessions(&changes.peers);
@@ -135,6 +136,7 @@ impl Router {
             relays: self.topology.relays(name),
             is_sparse: self.topology.is_sparse(peer),
             is_distant: self.topology.is_distant(peer),
+            is_linked: self.topology.link_to(name).is_some(),
             obstacle: self.topology.obstacle(name),
             is_in_other_network: self.topology.is_in_other_network(name),
         })
@@ -184,6 +186,10 @@ impl Router {
     fn send_terms(&mut self) {
         self.published.terms.retain(|_, (link, _)| self.topology.peer_of(*link).is_some());
         for (peer, link) in self.topology.links() {
+            // A large mesh publishes changes with a delay. Until then, the overlay may have an old address.
+            if self.unpublished.has_peer(peer) {
+                continue;
+            }
             let Some(terms) = self.overlay.terms(peer) else { continue };
             let is_sent = self.published.terms.get(&peer) == Some(&(link, terms));
             if !is_sent && self.topology.known_peer(peer).is_some() {

@@ -36,6 +36,11 @@ impl NodeAddresses {
 }
 
 impl Router {
+    /// Returns whether the packets to the pods of any peer must be encrypted, and so depend on the agent.
+    pub fn needs_encryption(&self) -> bool {
+        self.published.snapshot.as_ref().is_some_and(|snapshot| snapshot.table.needs_encryption)
+    }
+
     fn node_addresses(&self) -> NodeAddresses {
         NodeAddresses {
             address: self.own_addresses.exposed(),

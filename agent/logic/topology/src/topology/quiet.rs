@@ -8,10 +8,10 @@
 use std::time::Instant;
 
 use weave_proto::PeerName;
+use weave_proto::addr::is_public;
 use weave_proto::peer::Features;
 
 use super::Topology;
-use crate::subnets::is_global;
 use crate::{ComparedLinks, LinkId, Output, Watch};
 
 impl Topology {
@@ -32,11 +32,15 @@ impl Topology {
         }
         let Some(link) = self.links.to(peer) else { return false };
 
-        let is_public = link.leaves_subnet() && is_global(link.addr) && link.local.is_some_and(is_global);
+        let are_both_public =
+            is_public(link.addr.ip()) && link.local.is_some_and(|local| is_public(local.ip()));
         // No feature marks a Node of Kubernetes. But a Node keeps no member list, and is no external node.
         let are_both_nodes = !self.either_has_feature(peer, Features::MEMBERS)
             && !self.either_has_feature(peer, Features::OUTSIDE);
-        is_public && self.either_has_feature(peer, Features::ENCRYPT) && !are_both_nodes
+        link.leaves_subnet()
+            && are_both_public
+            && self.either_has_feature(peer, Features::ENCRYPT)
+            && !are_both_nodes
     }
 
     /// Returns the links in use that may carry a summary in this round

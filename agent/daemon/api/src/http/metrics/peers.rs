@@ -132,13 +132,12 @@ impl Writer<'_> {
 
     /// Writes the totals of all peers. `owners` are the peers that have a share of the range.
     fn totals(&mut self, status: &Status, owners: &BTreeSet<PeerName>) -> fmt::Result {
-        // These are always present, because alerts on missing series are difficult.
-        let mut paths =
-            BTreeMap::from(["fastdp", "sleeve", "quic", "relay", "none"].map(|name| (name, 0_u64)));
-        for peer in status.router.peers.iter().filter(|peer| peer.reachable && peer.name != status.name) {
-            *paths.entry(method_name(peer, owners)).or_default() += 1;
-        }
-        self.gauges(&table::PATHS, paths.into_iter().map(|(name, count)| ([name], float(count))))?;
+        let reachable =
+            || status.router.peers.iter().filter(|peer| peer.reachable && peer.name != status.name);
+        self.gauges(&table::PATHS, count_by_method(reachable(), owners))?;
+        let must_encrypt =
+            |peer: &&PeerStatus| peer.method.as_ref().is_some_and(|method| method.encryption_required);
+        self.gauges(&table::MUST_ENCRYPT, count_by_method(reachable().filter(must_encrypt), owners))?;
 
         let methods = status.router.peers.iter().filter_map(|peer| peer.method.as_ref());
         self.gauge(&table::LIMITED_PATHS, float(methods.filter(|method| method.obstacle.is_some()).count()))?;
@@ -255,6 +254,19 @@ impl Writer<'_> {
 fn method_name(peer: &PeerStatus, owners: &BTreeSet<PeerName>) -> &'static str {
     let name = peer.method.as_ref().map_or(MethodName::None, |method| method.name);
     if name == MethodName::None && !owners.contains(&peer.name) { "unused" } else { name.as_str() }
+}
+
+/// Returns the number of peers per method. The usual methods are always present, because alerts on missing
+/// series are difficult.
+fn count_by_method<'a>(
+    peers: impl Iterator<Item = &'a PeerStatus>,
+    owners: &BTreeSet<PeerName>,
+) -> Vec<([&'a str; 1], f64)> {
+    let mut counts = BTreeMap::from(["fastdp", "sleeve", "quic", "relay", "none"].map(|name| (name, 0_u64)));
+    for peer in peers {
+        *counts.entry(method_name(peer, owners)).or_default() += 1;
+    }
+    counts.into_iter().map(|(name, count)| ([name], float(count))).collect()
 }
 
 /// Returns Weave Net's label for the encryption of a path.

@@ -56,7 +56,9 @@ metrics! {
     PEERS = Weave Gauge "weave_peers" ["state"] "Number of known peers, including this one.";
     TARGETS = Weave Gauge "weave_targets" [] "Number of addresses that the agent connects to.";
     ENCRYPTS = Weave Gauge "weave_encryption_enabled" []
-        "Whether packets of pods are encrypted, except in trusted subnets.";
+        "Whether the node encrypts all its paths (`--encrypt=true`), except in trusted subnets.";
+    MUST_ENCRYPT = Weave Gauge "weave_encryption_required_paths" ["method"]
+        "Number of those peers in `weave_paths` whose packets must be encrypted, for example across the internet.";
     PATHS = Weave Gauge "weave_paths" ["method"]
         "Number of reachable peers, by the method of `weave_peer_reachable`. It includes peers without series.";
     LIMITED_PATHS = Weave Gauge "weave_limited_paths" []

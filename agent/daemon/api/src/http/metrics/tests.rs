@@ -93,6 +93,11 @@ weave_paths{method="none"} 0.0
 weave_paths{method="quic"} 0.0
 weave_paths{method="relay"} 0.0
 weave_paths{method="sleeve"} 1.0
+weave_encryption_required_paths{method="fastdp"} 0.0
+weave_encryption_required_paths{method="none"} 0.0
+weave_encryption_required_paths{method="quic"} 0.0
+weave_encryption_required_paths{method="relay"} 0.0
+weave_encryption_required_paths{method="sleeve"} 0.0
 weave_limited_paths 0.0
 weave_received_bytes_total{transport="vxlan"} 5000
 weave_received_packets_total{transport="vxlan"} 50

@@ -83,8 +83,9 @@ fn apply(sim: &mut Simulation, event: &Event, encryption: &EncryptionPolicy) {
 
 /// Returns whether encryption is required, derived only from the events.
 fn requires_encryption(encryption: &EncryptionPolicy, info: &PeerInfo, allowed: Option<bool>) -> bool {
-    let trusted = info.underlay.is_some_and(|addr| encryption.trusts(addr));
-    (encryption.required && !trusted)
+    // The peer's other address is public, and outside the trusted network.
+    let is_trusted = info.underlay == "10.9.0.7".parse().ok();
+    (encryption.mode != EncryptionMode::Never && !is_trusted)
         || allowed.map_or_else(|| info.features.has(Features::ENCRYPT), |plain| !plain)
 }
 
@@ -98,18 +99,14 @@ proptest! {
     #[test]
     fn unencrypted_path_is_never_used_if_encryption_is_required(
         events in prop::collection::vec(any_event(), 0..60),
-        required in any::<bool>(),
+        mode in prop::sample::select(&[EncryptionMode::Never, EncryptionMode::Auto, EncryptionMode::Always]),
     ) {
-        let encryption = EncryptionPolicy { required, ..encrypting(&["10.9.0.0/16"]) };
+        let encryption = EncryptionPolicy { mode, ..encrypting(&["10.9.0.0/16"]) };
         let mut sim = sim(&encryption, Vec::new(), peer_with_relay());
         let mut allowed = None;
         for event in events {
             if let Event::Terms(plain) = event {
                 allowed = Some(plain);
-            } else if matches!(event, Event::Restart) {
-                // Only a permission is kept across a restart.
-                let is_saved = sim.saved.get(&PEER).is_some_and(|saved| saved.allows_plaintext);
-                allowed = allowed.filter(|plain| *plain && is_saved);
             } else if matches!(event, Event::Features(false))
                 && sim.peers[&PEER].features.has(Features::ENCRYPT)
             {

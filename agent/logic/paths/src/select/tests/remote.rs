@@ -12,7 +12,8 @@ const NAT_TIMEOUT: Duration = secs(30);
 
 /// Returns an idle node behind NAT. It has the hub `HOP`, and these paths work to another such node.
 fn site(paths: &[Path], is_distant: bool, encrypts: bool) -> Simulation {
-    let mut sim = Simulation::new(EncryptionPolicy { required: encrypts, trusted: Vec::new() }, Vec::new());
+    let encryption = if encrypts { encrypting(&[]) } else { EncryptionPolicy::default() };
+    let mut sim = Simulation::new(encryption, Vec::new());
     sim.busy.clear();
     sim.add_peer(PeerInfo { obstacle: Some(Obstacle::Nat), ..peer_info(HOP) }, HOP);
     sim.open.insert((HOP, SLEEVE), MAX_PACKET);
@@ -106,7 +107,7 @@ fn distant_peer_costs_nothing_and_its_packets_wait_for_a_reply() {
 /// In a cloud, a node with one outside link is behind NAT. It knows its own network only from running agents.
 #[test]
 fn stopped_agent_keeps_fastdp_even_if_it_then_seems_to_be_across_the_nat() {
-    let mut sim = Simulation::new(EncryptionPolicy { required: false, trusted: Vec::new() }, Vec::new());
+    let mut sim = Simulation::new(EncryptionPolicy::default(), Vec::new());
     let nearby = PeerInfo { is_distant: true, is_sparse: true, ..peer_info(PEER) };
     sim.add_peer(nearby.clone(), PEER);
     sim.open(FASTDP);

@@ -7,6 +7,7 @@ const SAVED_SLEEVE: SavedPath = SavedPath {
     path: Some(SLEEVE),
     mtu: Some(MAX_PACKET),
     allows_plaintext: true,
+    forbids_plaintext: false,
     vxlan_source: None,
 };
 
