@@ -48,14 +48,9 @@ pub struct Site {
 impl Site {
     /// Creates a site whose node has no agent yet.
     pub fn new(lab: &Lab, name: &str, nat: Nat) -> Result<Self> {
-        let provider = lab.host(&format!("{name}-isp"))?;
+        let provider = add_provider(lab, name)?;
         let number = provider.address().octets()[3];
         let node = lab.host_with(HostOptions::new(name).behind_router(Ipv4Addr::new(192, 168, number, 2)))?;
-        lab.underlay().ip(&format!("route add 198.18.{number}.0/24 via {}", provider.address()))?;
-        // A redirect would let packets skip the underlay's router, so the number of hops would change.
-        for device in ["all", crate::lab::BRIDGE] {
-            lab.underlay().sysctl(&format!("net.ipv4.conf.{device}.send_redirects"), "0")?;
-        }
         let kinds = if nat == Nat::TwoInARow { vec![Nat::Accepting, Nat::Dropping] } else { vec![nat] };
         let (mut routers, mut outer) = (Vec::new(), Arc::clone(&provider));
         for (kind, network) in kinds.into_iter().zip(["198.18", "100.64"]) {
@@ -152,6 +147,27 @@ impl Site {
         self.forget_flows()?;
         Ok(Ipv4Addr::new(198, 18, self.number, 3))
     }
+}
+
+/// Creates a node with the public address 198.18.N.2 at a provider of its own. It has no agent yet.
+pub fn public_node(lab: &Lab, name: &str) -> Result<Arc<Host>> {
+    let provider = add_provider(lab, name)?;
+    let number = provider.address().octets()[3];
+    let node = lab.host_with(HostOptions::new(name).behind_router(Ipv4Addr::new(198, 18, number, 2)))?;
+    connect(&*provider.ns()?, &*node.ns()?, &format!("198.18.{number}"))?;
+    Ok(node)
+}
+
+/// Creates the provider of the node `name`, and routes its public network to it.
+fn add_provider(lab: &Lab, name: &str) -> Result<Arc<Host>> {
+    let provider = lab.host(&format!("{name}-isp"))?;
+    let number = provider.address().octets()[3];
+    lab.underlay().ip(&format!("route add 198.18.{number}.0/24 via {}", provider.address()))?;
+    // A redirect would let packets skip the underlay's router, so the number of hops would change.
+    for device in ["all", crate::lab::BRIDGE] {
+        lab.underlay().sysctl(&format!("net.ipv4.conf.{device}.send_redirects"), "0")?;
+    }
+    Ok(provider)
 }
 
 /// Gives a host of the lab's underlay an IPv6 address that sites reach. Returns it.

@@ -24,6 +24,7 @@ mod hosts;
 mod idle;
 mod idle_sites;
 mod impaired_networks;
+mod internet;
 mod ipv6;
 mod lab;
 mod large_encrypted;

@@ -1,19 +1,23 @@
 //! Today's programs work next to those of the last release, replace them, and can be replaced by them again.
 
+use std::net::UdpSocket;
 use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
+use weave_netns::capture::Capture;
 use weave_netns::cni::{self, Call};
 use weave_netns::exits::{PARTNER, Witness, wait_source};
+use weave_netns::host::UPLINK;
 use weave_netns::lab::others;
 use weave_netns::pair::PASSWORD;
 use weave_netns::probe::{self, Flow, Server};
 use weave_netns::program::Version::{self, Released, Today};
+use weave_netns::site::public_node;
 use weave_netns::wait::{pause, until};
-use weave_netns::{AgentOptions, Host, HostOptions, Lab, Pod, eventually, run_in_lab};
+use weave_netns::{AgentOptions, Host, HostOptions, Lab, Pair, PathKind, Pod, eventually, run_in_lab};
 
 /// The interval of flows.
 const INTERVAL: Duration = Duration::from_millis(20);
@@ -190,6 +194,76 @@ fn update_and_going_back_lose_no_packet() {
         mesh.replace(Released, "fastdp")?;
         flows.into_iter().try_for_each(finish_resumed)
     });
+}
+
+#[test]
+#[ignore = "needs the last release: make test-system"]
+fn upgrade_of_one_end_encrypts_a_path_across_the_internet() {
+    run_in_lab(|lab| upgrade_across_the_internet(lab, &[]));
+}
+
+#[test]
+#[ignore = "needs the last release: make test-system STAGE=long"]
+fn long_upgrade_encrypts_a_path_between_nodes_without_a_link() {
+    run_in_lab(|lab| upgrade_across_the_internet(lab, &["--no-discovery"]));
+}
+
+/// Upgrades two nodes with public addresses under traffic, and rolls them back. Both dial only a third node.
+fn upgrade_across_the_internet(lab: &Lab, flags: &[&str]) -> Result<()> {
+    let hub = lab.host("hub")?;
+    hub.install(Released, Released)?;
+    hub.launch(&AgentOptions::founder(1, &[]).flags(flags))?;
+    let hosts = vec![public_node(lab, "one")?, public_node(lab, "other")?];
+    for host in &hosts {
+        host.install(Released, Released)?;
+        host.launch(&AgentOptions::with_peers(&[&hub]).flag("--ipalloc-init=observer").flags(flags))?;
+    }
+    let pair = Pair::from_hosts(hosts)?;
+    pair.wait_methods(["fastdp"; 2])?;
+    let flow = Flow::tcp(pair.one.ns(), pair.other.service(), INTERVAL)?;
+
+    let replace = |host: &Host, version| {
+        host.stop_agent()?;
+        host.install(version, version)?;
+        host.relaunch()?;
+        host.wait_ready()
+    };
+    // The pods keep the MTU of VXLAN, which is more than the encrypted path carries.
+    let ensure_large_packets_pass = || {
+        pair.wait_reachable("the pods reach each other")?;
+        pair.transfer(1 << 20)?;
+        wait_large_datagrams(&pair.one, &pair.other)?;
+        wait_large_datagrams(&pair.other, &pair.one)
+    };
+    let [one, other] = [&pair.hosts[0], &pair.hosts[1]];
+    for (host, version) in [(one, Today), (other, Today), (one, Released)] {
+        replace(host, version)?;
+        pair.wait_path_alive(PathKind::Sleeve)?;
+        // The release still sends probes by VXLAN. They have no inner source in 10.0.0.0/8.
+        let of_pods = "udp port 6784 and udp[28:2] = 0x0800 and udp[42] = 10";
+        let unencrypted = Capture::start(&*one.ns()?, UPLINK, of_pods)?;
+        ensure_large_packets_pass()?;
+        let seen = unencrypted.finish()?;
+        ensure!(seen.is_empty(), "unencrypted packets: {seen:?}");
+    }
+    replace(other, Released)?;
+    ensure_large_packets_pass()?;
+    finish_resumed(flow)
+}
+
+/// Waits until a datagram that fills the MTU of VXLAN arrives, and one of several fragments. The first of them
+/// may be refused with an ICMP error.
+fn wait_large_datagrams(from: &Pod, to: &Pod) -> Result<()> {
+    let receiver = to.ns().enter(|| UdpSocket::bind("0.0.0.0:9999"))??;
+    receiver.set_read_timeout(Some(10 * INTERVAL))?;
+    for len in [1422, 8000] {
+        eventually("a large datagram arrives", || {
+            probe::send_udp(from.ns(), (to.address(), 9999), &vec![0; len])?;
+            ensure!(receiver.recv(&mut [0; 8000])? == len);
+            Ok(())
+        })?;
+    }
+    Ok(())
 }
 
 #[test]
