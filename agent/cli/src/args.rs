@@ -141,13 +141,13 @@ pub(super) enum Action {
     #[command(long_about = attach::DETACH, allow_missing_positional = true)]
     Detach(attach::ContainerArgs),
 
-    /// Let containers reach this node, and print its address in the network
+    /// Let the containers of all nodes reach this node, and print its address in the network
     #[command(long_about = expose::EXPOSE, after_long_help = expose::EXPOSE_EXAMPLES)]
     Expose(expose::ExposeArgs),
 
     /// Close this node's address in the network to containers
     #[command(long_about = expose::HIDE)]
-    Hide(expose::ExposeArgs),
+    Hide(expose::AddressArgs),
 
     /// Add a DNS name
     #[command(long_about = dns::ADD, after_long_help = dns::ADD_EXAMPLES)]

@@ -91,7 +91,10 @@ pub(super) fn print_args(agent: &AgentClient, terminal: &mut Terminal<'_>) -> Co
         return Ok(writeln!(terminal.err, "note: {NO_DNS_MESSAGE}")?);
     };
     if agent.status()?.node.hidden {
-        writeln!(terminal.err, "note: containers cannot reach {DNS_ADDRESS} until `weave expose`")?;
+        writeln!(
+            terminal.err,
+            "note: containers cannot reach {DNS_ADDRESS} until `weave expose --local-only`"
+        )?;
     }
     // Override Docker's ndots:0. With that, Docker's own resolver would answer short names, and it knows only
     // this node.

@@ -1,8 +1,8 @@
-//! `weave expose` and `weave hide`: open and close the node's own address in the network, and add and remove
-//! extra ones.
+//! `weave expose` and `weave hide`: open and close the node's own programs to containers, and add and remove
+//! extra addresses.
 //!
 //! In Weave Net a node had an address only after `weave expose`. Here it always has one, because it is the
-//! gateway of the node's containers. So `weave hide` closes it by a firewall rule.
+//! gateway of the node's containers. So firewall rules decide which containers reach it.
 
 use std::net::IpAddr;
 use std::time::Instant;
@@ -19,9 +19,20 @@ use super::error::{CommandError, CommandResult};
 use super::prime::{POLL_INTERVAL, START_TIMEOUT};
 use super::terminal::{JsonArgs, Terminal};
 
-/// `weave expose` and `weave hide`.
+/// `weave expose`.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 pub(super) struct ExposeArgs {
+    /// Admit only this node's own containers, which is the default on hosts
+    #[arg(long, conflicts_with = "addresses")]
+    pub local_only: bool,
+
+    #[command(flatten)]
+    pub common: AddressArgs,
+}
+
+/// What `weave expose` and `weave hide` have in common.
+#[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
+pub(super) struct AddressArgs {
     /// Extra addresses of this node, such as 10.47.250.1. `net:default` is the node's own address
     #[arg(value_name = "ADDRESS")]
     pub addresses: Vec<AddressArg>,
@@ -31,34 +42,40 @@ pub(super) struct ExposeArgs {
 }
 
 pub(super) const EXPOSE: &str = "\
-Let containers on all nodes reach this node by its own address in the network, and print the address. A node is exposed \
-from the start, until `weave hide`. The command waits up to 10 seconds for an agent that is starting.
+Let the containers of all nodes reach this node's own programs, such as its SSH server, and print its address in the network. \
+Until then, only other nodes and this node's own containers reach them, except in Kubernetes. The node stays exposed after \
+restarts, until `weave expose --local-only` or `weave hide`. The command waits up to 10 seconds for an agent that is starting.
 
-With an ADDRESS, give the node this extra address instead. It can be any free address of the pod CIDR. It stays after \
-restarts, until `weave hide`. Nodes of Kubernetes cannot have extra addresses.
-
-Hosts without weave can reach the containers through this node: give them a route to the pod CIDR by one of this node's \
-other addresses.";
+With an ADDRESS, give the node this extra address instead, at which the containers of all nodes reach it. It can be any free \
+address of the pod CIDR. It stays after restarts, until `weave hide`. Nodes of Kubernetes cannot have extra addresses.";
 
 pub(super) const EXPOSE_EXAMPLES: &str = "\
 Examples:
   ip=$(weave expose)
-  weave expose 10.47.250.1                           an address that can move to another node later
-  host9# ip route add 10.32.0.0/12 via 192.0.2.1     on a host without weave; 192.0.2.1 is this node";
+  weave expose --local-only    return to the default
+  weave expose 10.47.250.1     an address that can move to another node later";
 
 pub(super) const HIDE: &str = "\
-Close this node's own address in the network to containers, and print the address. It stays closed after restarts, until \
-`weave expose`. Existing connections continue.
+Close this node's own address in the network to all containers, also its own, and print the address. It stays closed after \
+restarts, until `weave expose`. Existing connections of this node's containers continue.
 
 The node's extra addresses are removed and printed, too. Their connections end. With an ADDRESS, only that one is closed \
 or removed.
 
 Containers keep their network. This node still reaches them, and other nodes still reach this one. The command is no \
-firewall: published ports and the node's other addresses stay open, and containers of other networks are not affected.";
+firewall: published ports and the node's addresses in other networks stay open, and containers of other networks are not affected.";
 
 pub(super) fn expose(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Terminal<'_>) -> CommandResult {
+    let ExposeArgs { local_only, common: args } = args;
     let before = wait_for_addresses(agent)?;
     let own = before.own;
+    if *local_only {
+        agent.execute(&Request::ExposeLocally {})?;
+        let still_open =
+            |address| format!("all containers still reach {address}, until `weave hide {address}`");
+        terminal.print_notes(before.extra.iter().map(still_open));
+        return print(vec![own], args, terminal);
+    }
     let named = named_addresses(agent, args, own)?.unwrap_or_else(|| vec![own]);
     if let Err(OpenFailure { error, added }) = open_all(agent, &named, &before) {
         roll_back(agent, &added, terminal);
@@ -101,7 +118,7 @@ fn roll_back(agent: &AgentClient, addresses: &[IpAddr], terminal: &mut Terminal<
     }
 }
 
-pub(super) fn hide(agent: &AgentClient, args: &ExposeArgs, terminal: &mut Terminal<'_>) -> CommandResult {
+pub(super) fn hide(agent: &AgentClient, args: &AddressArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let NodeAddresses { own, extra } = wait_for_addresses(agent)?;
     let all = [vec![own], extra].concat();
     let named = named_addresses(agent, args, own)?.unwrap_or_else(|| all.clone());
@@ -144,8 +161,7 @@ fn close_all(agent: &AgentClient, addresses: &[IpAddr], own: IpAddr) -> CloseOut
 
 /// Returns the note that hiding the node has also closed its DNS server. `None` if DNS is off.
 fn dns_note(agent: &AgentClient) -> Option<String> {
-    const CLOSED: &str =
-        "containers that ask this node's DNS server resolve no names now; `weave expose` opens it again";
+    const CLOSED: &str = "containers that ask this node's DNS server resolve no names now; `weave expose --local-only` opens it again";
     match agent.dns(DnsRequest::Settings) {
         Ok(dns) if dns.domain.is_some() => Some(CLOSED.to_owned()),
         Ok(_) => None,
@@ -157,7 +173,7 @@ fn dns_note(agent: &AgentClient) -> Option<String> {
 /// address.
 fn named_addresses(
     agent: &AgentClient,
-    args: &ExposeArgs,
+    args: &AddressArgs,
     own: IpAddr,
 ) -> CommandResult<Option<Vec<IpAddr>>> {
     if args.addresses.is_empty() {
@@ -179,7 +195,7 @@ struct JsonLine {
     address: IpAddr,
 }
 
-fn print(addresses: Vec<IpAddr>, args: &ExposeArgs, terminal: &mut Terminal<'_>) -> CommandResult {
+fn print(addresses: Vec<IpAddr>, args: &AddressArgs, terminal: &mut Terminal<'_>) -> CommandResult {
     let with_details = addresses.into_iter().map(|address| (address, JsonLine { address }));
     address::print(with_details, args.output, terminal)
 }

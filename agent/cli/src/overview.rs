@@ -3,7 +3,7 @@
 #[cfg(test)]
 mod tests;
 
-use weave_proto::local::status::{Severity, Status};
+use weave_proto::local::status::{RefusedSource, Severity, Status};
 use weave_status::answers::health::NodeHealth;
 use weave_status::render::{health_text, since_text};
 
@@ -13,6 +13,8 @@ use crate::screen::{Screen, Tone};
 
 /// The most nodes that are listed, so that the verdict stays in the window.
 const MAX_NODES: usize = 12;
+/// The most refused sources that are listed, for the same reason.
+const MAX_REFUSED: usize = 3;
 
 /// Returns the overview. `now` is in seconds since 1970.
 pub(crate) fn render(mut status: Status, others: OtherNodes, screen: Screen, now: u64) -> String {
@@ -40,9 +42,28 @@ pub(crate) fn render(mut status: Status, others: OtherNodes, screen: Screen, now
         out += "\n";
         out += &screen.problem(problem.severity, &text, problem.remedy.as_deref());
     }
+    out += &refused_sources(&status.node.refused, screen);
 
     out += "\n";
     out + &screen.paragraph("Details:", Tone::Plain, "`weave status --verbose`")
+}
+
+fn refused_sources(refused: &[RefusedSource], screen: Screen) -> String {
+    let mut out = String::new();
+    for RefusedSource { summary, remedy, .. } in refused.iter().take(MAX_REFUSED) {
+        out += "\n";
+        out += &screen.paragraph("Refused:", Tone::Warning, summary);
+        out += &screen.paragraph("  To allow it:", Tone::Heading, remedy);
+    }
+    if refused.len() > MAX_REFUSED {
+        out += "\n";
+        out += &screen.paragraph(
+            "Refused:",
+            Tone::Warning,
+            &counted(refused.len() - MAX_REFUSED, "more source"),
+        );
+    }
+    out
 }
 
 fn verdict(status: &Status, screen: Screen) -> String {

@@ -14,6 +14,7 @@ mod bundle;
 mod check;
 mod domains;
 mod ends;
+mod exposure;
 mod gateways;
 mod isolation;
 mod lookup;

@@ -73,8 +73,10 @@ pub enum Request {
     },
     /// Closes the node's own address to containers, also after a restart.
     Hide {},
-    /// Opens the node's own address to containers again.
+    /// Opens the node's own programs to the containers of all nodes, also after a restart.
     Expose {},
+    /// Opens them only to the containers of this node, which is the default on hosts.
+    ExposeLocally {},
     /// Gives the node an extra address of the range, also after a restart.
     AddAddress {
         /// A free address, or one that was added before.

@@ -31,7 +31,9 @@ pub use flow_log::{FlowLogStatus, NamespaceConnections};
 pub use ipam::{AllocationStatus, IpamStatus, RemovalState, RemovedStatus, RingEntryStatus, ShareStatus};
 pub use membership::{InvitationState, InvitationStatus, MemberStatus, MembershipStatus, RevokedStatus};
 pub use method::{EncryptionCause, LossStatus, MethodName, MethodStatus, RejectedMethod};
-pub use node::{CacheState, DeniedPackets, FlowCacheStatus, NodeStatus, PolicyStatus, ShortcutStatus};
+pub use node::{
+    CacheState, DeniedPackets, FlowCacheStatus, NodeStatus, PolicyStatus, RefusedSource, ShortcutStatus,
+};
 pub use obstacle::{NatKind, NatStatus, Obstacle};
 pub use plaintext::PlaintextPeers;
 pub use problem::{ProblemCategory, ProblemStatus, Severity};

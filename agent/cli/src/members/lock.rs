@@ -188,8 +188,8 @@ fn remaining_gaps(status: &Status, preview: &LockPreview) -> Vec<&'static str> {
     }
     if preview.gateway {
         notes.push(
-            "the mesh stays open to its nodes' LANs, whose hosts can route packets to the containers. \
-             Afterwards, run `weave set no-gateway=true`",
+            "this node stays a gateway, through which all hosts of its LAN reach the containers. \
+             If you don't need that, run `weave set no-gateway=true` afterwards",
         );
     }
     notes

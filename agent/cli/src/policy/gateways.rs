@@ -11,6 +11,7 @@ use weave_settings::table::NO_GATEWAY;
 use weave_settings::values::parse_switch;
 
 use super::ends::{Objects, is_kubernetes};
+use super::exposure::node_status;
 use super::question::Question;
 use crate::error::{CommandError, CommandResult};
 use crate::resolver::Resolver;
@@ -40,7 +41,7 @@ pub(super) fn entry_address(resolver: &Resolver<'_>, via: &str, from: &str) -> C
     address.ok_or_else(|| CommandError::not_ready(format!("{via} has no address of this family in the mesh")))
 }
 
-/// Whether a node routes packets of outside hosts to pods.
+/// Whether a node routes an outside host's packets to pods.
 pub(super) enum Routing {
     Gateway,
     Closed,
@@ -51,7 +52,7 @@ pub(super) enum Routing {
 }
 
 /// Asks the node's own agent, which knows the setting that is in force.
-pub(super) fn routing(resolver: &Resolver<'_>, via: &str) -> CommandResult<Routing> {
+pub(super) fn routing(resolver: &Resolver<'_>, via: &str, from: &str) -> CommandResult<Routing> {
     let node = resolver.node(via)?;
     let answer = crate::settings::ask(resolver.agent, vec![node])?.remove(&node);
     let answer = answer.ok_or_else(|| resolver.agent.malformed("it sent no answer"))?;
@@ -61,8 +62,12 @@ pub(super) fn routing(resolver: &Resolver<'_>, via: &str) -> CommandResult<Routi
     };
     // An agent without the setting is always a gateway.
     let Some(no_gateway) = settings.get(NO_GATEWAY.name) else { return Ok(Routing::Gateway) };
-    let is_closed = parse_switch(&no_gateway.decision.chosen.value) == Ok(true);
-    Ok(if is_closed { Routing::Closed } else { Routing::Gateway })
+    if parse_switch(&no_gateway.decision.chosen.value) != Ok(true) {
+        return Ok(Routing::Gateway);
+    }
+    let networks = node_status(resolver, node)?.map(|node| node.gateway_clients).unwrap_or_default();
+    let is_client = from.parse().is_ok_and(|from| networks.iter().any(|network| network.contains(from)));
+    Ok(if is_client { Routing::Gateway } else { Routing::Closed })
 }
 
 /// Returns whether the destination's policies see the address `entry` in place of the client's.

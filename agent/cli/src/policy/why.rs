@@ -10,6 +10,7 @@ use weave_status::peers::is_node_address;
 
 use super::args::WhyArgs;
 use super::ends::{Objects, Origin, is_kubernetes};
+use super::exposure;
 use super::gateways::{self, Routing};
 use super::lookup::{NO_POLICIES, domain_name, request_named, resolve_destination, resolve_end};
 use super::published::Bypass;
@@ -30,6 +31,9 @@ pub(crate) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Terminal<'
     let inquiry = Inquiry::new(&resolver, args, target, port)?;
     if let Some(decision) = inquiry.check_gateway(terminal)? {
         return inquiry.print_entry_decision(decision, terminal);
+    }
+    if let Some(reason) = exposure::refusal(&resolver, &inquiry.from, &inquiry.to, terminal)? {
+        return inquiry.print_entry_decision(EntryDecision::Closed(reason), terminal);
     }
 
     let route = inquiry.route()?;
@@ -111,7 +115,7 @@ enum EntryKind {
     Forwarded,
 }
 
-/// How the node of `--via` decides on a connection before any policy sees it, with the reason.
+/// How the node of `--via`, or one that is the destination, decides on a connection whatever the policies say, with the reason.
 enum EntryDecision {
     Closed(String),
     BypassesPolicies(String),
@@ -137,10 +141,14 @@ impl<'a> Inquiry<'a> {
         Ok(Self { resolver, args, target, port, from, to, entry })
     }
 
-    /// Returns a denial if the connection needs a gateway, and the node of `--via` is none.
+    /// Returns a denial if the connection needs a gateway, and the node of `--via` is none or does not lead there.
     fn check_gateway(&self, terminal: &mut Terminal<'_>) -> CommandResult<Option<EntryDecision>> {
         let Some(Entry { via, kind: EntryKind::Routed, .. }) = self.entry else { return Ok(None) };
-        match gateways::routing(self.resolver, via)? {
+        if exposure::named_node(self.resolver, &self.to)?.is_some() {
+            let reason = "denied, a gateway leads to containers, and not to the nodes' own ports";
+            return Ok(Some(EntryDecision::Closed(reason.to_owned())));
+        }
+        match gateways::routing(self.resolver, via, &self.from)? {
             Routing::Gateway => Ok(None),
             Routing::Closed => {
                 let reason = format!("denied, {via} is no gateway; if it forwards a port, add --forwarded");

@@ -76,8 +76,13 @@ fn changes(node: &Node) -> Vec<Value> {
 #[test]
 fn lock_admits_exactly_the_peers_that_it_shows() {
     let node = unlocked_node(|_| {});
-    let shown =
-        ["00:03 offline   yes", "00:04 offline   no: its key is unknown", "unencrypted", "LANs", "add --yes"];
+    let shown = [
+        "00:03 offline   yes",
+        "00:04 offline   no: its key is unknown",
+        "unencrypted",
+        "stays a gateway",
+        "add --yes",
+    ];
     check(&node, "lock", Exit::Usage, &shown);
     check(&node, "lock --yes", Exit::Done, &["The mesh is locked"]);
     check(&node, "lock --yes", Exit::Done, &["locked already"]);

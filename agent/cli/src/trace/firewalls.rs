@@ -9,6 +9,7 @@ use std::panic::resume_unwind;
 use std::thread;
 use std::time::Duration;
 
+use weave_node::firewall::Refusal;
 use weave_node::firewall::elements::{POLICY_TABLE, TABLE};
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode};
@@ -217,6 +218,12 @@ fn loss_step(node: &str, leg: Leg, outcome: &PacketOutcome) -> Option<TraceStep>
         PacketOutcome::Dropped(rule) if rule.table == POLICY_TABLE => (
             format!("{node} drops {what} by the network policies"),
             format!("`weave status policy` on {node} shows the policies and what they deny"),
+        ),
+        PacketOutcome::Dropped(rule) if rule.table == TABLE && rule.chain == Refusal::NotExposed.chain() => (
+            format!(
+                "{node} drops {what}, because its own programs are closed to the containers of other nodes"
+            ),
+            format!("`weave expose` on {node} opens them to the containers of all nodes"),
         ),
         PacketOutcome::Dropped(rule) if rule.table == TABLE => (
             format!("{node} drops {what} by the agent's own {}", rule_name(rule)),

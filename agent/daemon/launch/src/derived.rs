@@ -12,7 +12,7 @@ use weave_dataplane::driver::{DriverSettings, TunnelError};
 use weave_event_loop::status_publisher::StaticStatus;
 use weave_ipam::{Mode, RestoreError};
 use weave_node::net::{NodeNetwork, own};
-use weave_node::spec::{HostOptions, SourcePorts};
+use weave_node::spec::{Exposure, HostOptions, SourcePorts};
 use weave_os::random::random_bytes;
 use weave_os::time::unix_time;
 use weave_paths::{EncryptionMode, EncryptionPolicy, Method};
@@ -164,6 +164,8 @@ pub(super) fn host_options(settings: &Settings, tcp_port: Option<u16>) -> HostOp
         source_ports: if settings.node.masquerade_random { SourcePorts::Random } else { SourcePorts::Keep },
         keep_client_addresses: settings.keeps_client_addresses(),
         is_gateway: settings.is_gateway(),
+        gateway_clients: settings.gateway_clients().to_vec(),
+        peer_extra_addresses: BTreeSet::new(),
         forwards_all: settings.kubernetes.kubernetes,
         forward_accept: settings.node.forward_accept,
         serves_dns: settings.serves_dns(),
@@ -173,7 +175,8 @@ pub(super) fn host_options(settings: &Settings, tcp_port: Option<u16>) -> HostOp
         tcp_port,
         tcp_listeners: BTreeSet::new(),
         http_ports: settings.http.ports(),
-        is_hidden: false,
+        exposure: Exposure::LocalOnly,
+        filters_own_programs: !settings.kubernetes.kubernetes,
         ipv6: None,
         unreachable_ipv6: BTreeSet::new(),
         multicast_rate: settings.multicast_rate(),

@@ -34,7 +34,7 @@ use weave_controllers::membership::invitation::Inviter;
 use weave_controllers::membership::trust::TrustPlan;
 use weave_controllers::mesh_settings::published::PublishedSettings;
 use weave_controllers::mesh_settings::start::StartSettings;
-use weave_controllers::network::hidden::HiddenSetting;
+use weave_controllers::network::exposure::ExposureSetting;
 use weave_controllers::routes::RouteFeed;
 use weave_dataplane::driver::TunnelError;
 use weave_diagnose::weave_net;
@@ -244,7 +244,7 @@ struct Wiring {
     directory: watch::Receiver<Directory>,
     label_changes: watch::Receiver<()>,
     shutdown: watch::Receiver<bool>,
-    hidden: HiddenSetting,
+    exposure: ExposureSetting,
     applied: AppliedHandle,
     /// `None` in Kubernetes, which has its own DNS.
     dns_names: Option<NameRegistry>,
@@ -328,7 +328,7 @@ impl Wiring {
             agent,
             settings: published_settings,
             tcp_port,
-            hidden: HiddenSetting::load(&data_dir),
+            exposure: ExposureSetting::load(&data_dir, settings.kubernetes.kubernetes),
             applied: AppliedHandle::new(notes.clone()),
             paths: Paths { run_dir, data_dir, names: settings.names },
             node,

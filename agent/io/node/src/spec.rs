@@ -89,6 +89,10 @@ pub struct HostOptions {
     pub source_ports: SourcePorts,
     /// Whether other hosts may route packets into the mesh's range through this node.
     pub is_gateway: bool,
+    /// The networks whose hosts may do so even if it is no gateway.
+    pub gateway_clients: Vec<Cidr>,
+    /// The addresses that `weave expose ADDRESS` has added to other nodes.
+    pub peer_extra_addresses: BTreeSet<IpAddr>,
     /// Whether the agent enables forwarding for all packets, as Kubernetes requires. Otherwise it does so only for pods.
     pub forwards_all: bool,
     /// What to do if another program's firewall drops forwarded packets.
@@ -106,8 +110,10 @@ pub struct HostOptions {
     pub tcp_listeners: BTreeSet<SocketAddr>,
     /// The TCP ports for status and metrics. They are closed to pods on loopback addresses.
     pub http_ports: BTreeSet<u16>,
-    /// Whether the node's own address in the overlay is closed to pods (`weave hide`).
-    pub is_hidden: bool,
+    /// Which pods reach the node's own programs.
+    pub exposure: Exposure,
+    /// Whether the firewall can close them to the pods of other nodes. Kubernetes needs no rules for that.
+    pub filters_own_programs: bool,
     /// The IPv6 addresses that belong to the mesh's range. With `None`, the overlay carries only IPv4.
     pub ipv6: Option<Ipv6Range>,
     /// The IPv6 addresses of pods that the overlay does not carry here, such as those of another prefix. They get an unreachable
@@ -121,6 +127,17 @@ pub struct HostOptions {
     pub has_flow_log: bool,
     /// Whether the mesh has routes through other nodes. The reconciler sets this from its [`RoutesSpec`].
     pub has_routes: bool,
+}
+
+/// Which containers reach the programs of the node itself. Other nodes always do, and an extra address is open to all.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Exposure {
+    /// Those of all nodes: after `weave expose`, and by default in Kubernetes.
+    Exposed,
+    /// Only those of this node: the default on hosts.
+    LocalOnly,
+    /// As `LocalOnly`, but no container reaches the node's own address in the overlay (`weave hide`).
+    Hidden,
 }
 
 /// The routes through other nodes, as this node must apply them. The default has no route.
@@ -160,6 +177,8 @@ impl Default for HostOptions {
             keep_client_addresses: true,
             source_ports: SourcePorts::Keep,
             is_gateway: true,
+            gateway_clients: Vec::new(),
+            peer_extra_addresses: BTreeSet::new(),
             forwards_all: true,
             forward_accept: ForwardAccept::Auto,
             serves_dns: false,
@@ -168,7 +187,8 @@ impl Default for HostOptions {
             tcp_port: None,
             tcp_listeners: BTreeSet::new(),
             http_ports: BTreeSet::new(),
-            is_hidden: false,
+            exposure: Exposure::Exposed,
+            filters_own_programs: false,
             ipv6: None,
             unreachable_ipv6: BTreeSet::new(),
             multicast_rate: None,

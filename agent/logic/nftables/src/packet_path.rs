@@ -106,7 +106,7 @@ stages! {
         "Marks packets for their exit node. It follows DNAT, so that it sees the real destination.";
     CLOSED_NODE: Inet TABLE "no_gateway", filter(Prerouting, i32::MAX - 2),
         "Drops what other hosts route to the pod CIDR, except to published ports and Services, and marks what it admits. \
-         It is late, so that no other program sees or changes that mark.";
+         A gateway drops only what is for a port of a node. It is late, so that no other program sees or changes that mark.";
     POLICIES: Inet POLICY_TABLE "prerouting", filter(Prerouting, i32::MAX - 1),
         "Applies the policies of both ends, after DNAT, and marks what they allow. It is last for the same reason.";
 
@@ -118,6 +118,8 @@ stages! {
         "Clears the mark of the policies before other programs see it, and applies them to broadcasts for the node.";
     UNCOVERED_IPV6_INPUT: Inet POLICY_TABLE "closed_input", filter(Input, 0),
         "Drops a new IPv6 pod CIDR until the policies cover it.";
+    OWN_PROGRAMS: Inet TABLE "own_programs", filter(Input, SRCNAT - 30),
+        "Closes a host's own programs to the containers of other nodes, until `weave expose`. It precedes the flow log.";
     PROBE_DELIVERED: Inet PROBE_TABLE "late", filter(Input, SRCNAT - 1),
         "Counts and drops test packets after other firewalls, and before the flow log would count them.";
     POLICIES_OF_LOCAL_SERVERS: Inet POLICY_TABLE "local_servers", nat(Input, SRCNAT - 25),

@@ -61,6 +61,7 @@ pub const NFNL_SUBSYS_NFTABLES: u16 = libc::NFNL_SUBSYS_NFTABLES as u16;
 
 // linux/netfilter/nf_nat.h and nf_conntrack_common.h
 pub const NF_CT_STATE_INVALID_BIT: u32 = 0x1;
+pub const NF_CT_STATE_RELATED_BIT: u32 = 0x4;
 pub const NF_CT_STATE_UNTRACKED_BIT: u32 = 0x40;
 pub const NF_NAT_RANGE_MAP_IPS: u32 = 0x1;
 pub const NF_NAT_RANGE_PROTO_SPECIFIED: u32 = 0x2;

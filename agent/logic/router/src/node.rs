@@ -21,6 +21,8 @@ pub struct NodeSnapshot {
     pub address: Option<IpAddr>,
     /// The addresses that the operator has added to the node, in ascending order.
     pub extra_addresses: Vec<IpAddr>,
+    /// The addresses that the operator has added to other nodes.
+    pub peer_extra_addresses: BTreeSet<IpAddr>,
     /// The ranges that this peer owns, in aligned blocks and ascending order.
     pub own_ranges: Vec<Cidr>,
     /// The addresses at which other agents accept links by TCP, as far as this one knows them.

@@ -79,7 +79,13 @@ pub fn brief(status: &Status) -> Status {
         started_at: status.started_at,
         problems: status.problems.clone(),
         waiting_for: status.waiting_for.clone(),
-        node: NodeStatus { routes: status.node.routes.clone(), ..NodeStatus::default() },
+        node: NodeStatus {
+            routes: status.node.routes.clone(),
+            hidden: status.node.hidden,
+            local_only: status.node.local_only,
+            gateway_clients: status.node.gateway_clients.clone(),
+            ..NodeStatus::default()
+        },
         ..Status::starting(status.name, status.nickname.clone(), status.uid)
     }
 }

@@ -5,7 +5,8 @@ use std::net::IpAddr;
 use weave_os::time::timestamp;
 use weave_proto::local::status::{
     CacheState, ConnectionState, ConnectionStatus, ControlTrust, FlowCacheStatus, IpamStatus, NatStatus,
-    NodeStatus, PeerStatus, PolicyStatus, ProblemStatus, RemovalState, Severity, Status, TunnelStatus,
+    NodeStatus, PeerStatus, PolicyStatus, ProblemStatus, RefusedSource, RemovalState, Severity, Status,
+    TunnelStatus,
 };
 use weave_proto::text::abridged;
 
@@ -71,7 +72,7 @@ pub fn summary(status: &Status, other_nodes: Option<&str>) -> String {
     out.0
 }
 
-/// Adds one line per problem. For a ready node without any, adds a line that says so.
+/// Adds one line per problem. For a ready node without any, adds a line that says so. Then adds the refused sources.
 fn add_problems(status: &Status, other_nodes: Option<&str>, out: &mut Summary) {
     for ProblemStatus { severity, since, summary, detail, remedy, .. } in &status.problems {
         let label = match severity {
@@ -89,6 +90,9 @@ fn add_problems(status: &Status, other_nodes: Option<&str>, out: &mut Summary) {
     }
     if status.problems.is_empty() && status.is_ready() {
         out.0 += &format!("No problems: {}.\n", health_text(status));
+    }
+    for RefusedSource { summary, remedy, .. } in &status.node.refused {
+        out.line("Refused", &format!("{summary}; to allow it: {remedy}"));
     }
     if let Some(text) = other_nodes {
         out.line("OtherNodes", text);
@@ -288,6 +292,10 @@ fn add_node_addresses(node: &NodeStatus, out: &mut Summary) {
     if let Some(range) = node.ipv6_range {
         let only = if node.ipv6_only { " (pods have no IPv4)" } else { "" };
         out.line("IPv6Range", &format!("{range}{only}"));
+    }
+    if !node.gateway_clients.is_empty() {
+        let networks: Vec<_> = node.gateway_clients.iter().map(ToString::to_string).collect();
+        out.line("GatewayClients", &networks.join(", "));
     }
     if !node.extra_addresses.is_empty() {
         let addresses: Vec<_> = node.extra_addresses.iter().map(IpAddr::to_string).collect();

@@ -27,6 +27,12 @@ pub struct NodeStatus {
     pub ipv6_only: bool,
     /// Whether that address is closed to containers (`weave hide`).
     pub hidden: bool,
+    /// Whether the node's own programs are closed to the containers of other nodes, as on a host before `weave expose`.
+    #[serde(default)]
+    pub local_only: bool,
+    /// The networks that may route packets to pods through this node (`--gateway-clients`). Missing if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gateway_clients: Vec<Cidr>,
     /// The addresses that `weave expose ADDRESS` has added, in ascending order.
     pub extra_addresses: Vec<IpAddr>,
     /// The largest packet that a pod can send, in bytes.
@@ -44,6 +50,9 @@ pub struct NodeStatus {
     /// The pods whose packets were dropped for their source address in the last minute, as `NAME at ADDRESS`,
     /// by reason.
     pub dropped_pods: BTreeMap<String, Vec<String>>,
+    /// The sources that were refused in the last ten minutes because the operator has not allowed them. Missing if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub refused: Vec<RefusedSource>,
     /// The three pods that have sent the most in the last ten seconds, as `NAME at ADDRESS`, with their bits
     /// per second. Pods below 1 Mbit/s are left out.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -79,6 +88,21 @@ impl NodeStatus {
     fn valid_ipv6_range(&self) -> Option<Ipv6Range> {
         Ipv6Range::try_from(self.ipv6_range?).ok()
     }
+}
+
+/// A host or a container whose packets the node refuses by default. That is no problem of the node, because anybody in its
+/// network can cause it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
+pub struct RefusedSource {
+    /// The source address of the packets.
+    pub source: IpAddr,
+    /// The key in `drops` under which they are counted.
+    pub reason: String,
+    /// What the source has tried, as a sentence.
+    pub summary: String,
+    /// How the operator can allow it.
+    pub remedy: String,
 }
 
 /// The cache that lets packets of busy flows skip the firewall.

@@ -12,7 +12,7 @@ use weave_controllers::directory::DirectoryAdapter;
 use weave_controllers::flow_log::LogAccess;
 use weave_controllers::membership::invitation::Inviter;
 use weave_controllers::membership::locked::MemberCommands;
-use weave_controllers::network::hidden::HiddenSetting;
+use weave_controllers::network::exposure::ExposureSetting;
 use weave_event_loop::{EarlierTargets, EventLoopError, EventLoopHandle, internal};
 use weave_ipam::{Answer, Request};
 use weave_node::policy::PolicyHandle;
@@ -53,7 +53,7 @@ pub struct ControlAdapter {
     pub inviter: Inviter,
     pub members: MemberCommands,
     pub kubernetes: KubernetesSettings,
-    pub hidden: HiddenSetting,
+    pub exposure: ExposureSetting,
     pub status: StatusReceiver,
 }
 
@@ -132,15 +132,25 @@ impl Control for ControlAdapter {
     }
 
     async fn set_exposure(&self, exposure: Exposure) -> Result<(), Failure> {
-        let is_hidden = exposure == Exposure::Hidden;
-        self.hidden.set(is_hidden).map_err(|error| internal(format!("{error:#}")))?;
+        if exposure == Exposure::LocalOnly && self.kubernetes.kubernetes {
+            let message =
+                "the pods of all nodes must reach a Node of Kubernetes: restrict them with a network policy";
+            return Err(Failure::new(FailureCode::Refused, message));
+        }
+        self.exposure.set(exposure).map_err(|error| internal(format!("{error:#}")))?;
 
+        let hidden = exposure == Exposure::Hidden;
+        let local_only = exposure != Exposure::Exposed && !self.kubernetes.kubernetes;
         let mut status = self.status.clone();
-        let reported = status.wait_for(|status| status.node.hidden == is_hidden).await;
+        let reported = status
+            .wait_for(|status| (status.node.hidden, status.node.local_only) == (hidden, local_only))
+            .await;
         let status = reported.map_err(|_| EventLoopError::Stopping)?;
-        // The node's problems are kernel objects that could not be configured. The rules that hide the node
+        // The node's problems are kernel objects that could not be configured. The rules that close the node
         // may be among them.
-        if is_hidden && let Some(problem) = status.node.problems.first() {
+        if exposure != Exposure::Exposed
+            && let Some(problem) = status.node.problems.first()
+        {
             return Err(internal(format!("the setting is saved, but may have no effect yet: {problem}")));
         }
         Ok(())

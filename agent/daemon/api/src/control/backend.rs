@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+pub use weave_controllers::network::exposure::Exposure;
 use weave_event_loop::EarlierTargets;
 use weave_policy::ClusterState;
 use weave_policy_advice::ProbePorts;
@@ -22,13 +23,6 @@ pub struct Removal {
     pub heir: PeerName,
     /// How many addresses it has taken over.
     pub addresses: u64,
-}
-
-/// Whether containers can reach the node at its own address in the overlay network.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Exposure {
-    Exposed,
-    Hidden,
 }
 
 /// What to do with an extra address of the node.
@@ -65,7 +59,7 @@ pub trait Control {
     /// Reads or changes the member list of a locked mesh, or its admin key.
     async fn members(&self, request: MembersRequest) -> Result<MembersAnswer, Failure>;
 
-    /// Closes the node's own address to containers, or opens it.
+    /// Sets which containers reach the node's own programs.
     async fn set_exposure(&self, exposure: Exposure) -> Result<(), Failure>;
 
     /// Adds an extra address to the node, or removes it.

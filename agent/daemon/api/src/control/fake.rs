@@ -204,7 +204,10 @@ impl Control for FakeAgent {
     }
 
     async fn set_exposure(&self, exposure: Exposure) -> Result<(), Failure> {
-        self.change(|status| status.node.hidden = exposure == Exposure::Hidden);
+        self.change(|status| {
+            status.node.hidden = exposure == Exposure::Hidden;
+            status.node.local_only = exposure != Exposure::Exposed;
+        });
         Ok(())
     }
 

@@ -70,6 +70,10 @@ pub(super) async fn handle_request<C: Control>(
             control.set_exposure(Exposure::Exposed).await?;
             Ok(done("the node is exposed"))
         }
+        Request::ExposeLocally {} => {
+            control.set_exposure(Exposure::LocalOnly).await?;
+            Ok(done("the node is exposed to its own containers"))
+        }
         Request::AddAddress { address } => {
             control.change_extra_address(address, AddressChange::Add).await?;
             Ok(done(format!("added {address}")))

@@ -200,8 +200,8 @@ fn parse(text: &str) -> Result<Query, Failure> {
         .map_err(|error| Failure::new(FailureCode::Invalid, format!("the query is invalid: {error}")))
 }
 
-/// Returns the part of a status that every member may read, and that `weave trace` needs. Problems and
-/// counters name containers and their destinations.
+/// Returns the part of a status that every member may read, and that `weave trace` and `weave policy why` need.
+/// Problems and counters name containers and their destinations.
 fn only_paths(status: Status, denial: &Failure) -> Status {
     let routes = status.node.routes.into_iter().map(|route| RouteStatus {
         problems: Vec::new(),
@@ -209,7 +209,12 @@ fn only_paths(status: Status, denial: &Failure) -> Status {
         ..route
     });
     Status {
-        node: NodeStatus { routes: routes.collect(), ..NodeStatus::default() },
+        node: NodeStatus {
+            routes: routes.collect(),
+            hidden: status.node.hidden,
+            local_only: status.node.local_only,
+            ..NodeStatus::default()
+        },
         version: status.version,
         started_at: status.started_at,
         router: status.router,

@@ -17,6 +17,7 @@ use weave_kernel::KernelError;
 use weave_node::host_ports::HostPortTable;
 use weave_node::net::{self, NodeNetwork};
 use weave_node::policy::PolicyHandle;
+use weave_node::spec::Exposure;
 use weave_proto::local::cni::{AttachmentKey, HostPorts, PodPort};
 use weave_proto::{Cidr, Names};
 use weave_reporting::notes::{Notes, ProblemKind};
@@ -62,7 +63,7 @@ pub struct NodeAdapter {
     pub is_ipv6_only: bool,
     pub has_multicast: bool,
     pub dns_domain: Option<String>,
-    pub is_hidden: watch::Receiver<bool>,
+    pub exposure: watch::Receiver<Exposure>,
     pub notes: Notes,
 }
 
@@ -219,7 +220,8 @@ impl PortManager for NodeAdapter {
 
     fn bridge(&self) -> Result<BridgeInfo, PortError> {
         let bridge = self.node.bridge().ok_or(PortError::NoBridge)?;
-        let is_dns_open = !*self.is_hidden.borrow() && !self.notes.has(ProblemKind::DnsSockets);
+        let is_dns_open =
+            *self.exposure.borrow() != Exposure::Hidden && !self.notes.has(ProblemKind::DnsSockets);
         Ok(BridgeInfo {
             name: self.names.bridge.to_owned(),
             index: bridge.bridge_index,

@@ -1,7 +1,7 @@
 //! Explains why the replies from a network of `--no-masquerade` are dropped.
 //!
-//! Such a network often has one route to the pod CIDR, through one node. With `--no-gateway`, that node drops the
-//! replies to the pods of other nodes. Otherwise these nodes do, unless it is the exit node of a route.
+//! Such a network often has one route to the pod CIDR, through one node. Unless it is the exit node of a route, that
+//! node drops the replies to the pods of other nodes. If it is a gateway, these nodes drop them instead.
 
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,7 @@
 //! Keeps the node's network in the state that the router and the operator want.
 
 pub mod diverted_port;
-pub mod hidden;
+pub mod exposure;
 pub mod ipv6;
 pub(crate) mod ipv6_history;
 pub mod lost_replies;

@@ -9,6 +9,7 @@
 
 mod counters;
 mod peers;
+mod refused;
 mod status;
 
 use std::collections::BTreeMap;
@@ -23,12 +24,13 @@ use weave_flow_cache::FlowCache;
 use weave_kernel::names::Mac;
 use weave_node::net::NodeNetwork;
 use weave_node::policy::PolicyHandle;
-use weave_node::spec::{HostOptions, NodeSpec};
+use weave_node::spec::{Exposure, HostOptions, NodeSpec};
 use weave_paths::ForwardingTable;
 use weave_proto::PeerName;
 use weave_proto::local::status::NodeStatus;
 use weave_reporting::notes::Notes;
 use weave_router::NodeSnapshot;
+use weave_settings::Settings;
 use weave_store::Presence;
 
 use self::counters::Counters;
@@ -59,6 +61,8 @@ pub struct NodeConfig {
     /// Whether multicast was on in the last run and is off now.
     pub ends_multicast: bool,
     pub initial_options: HostOptions,
+    /// For the commands that the status suggests.
+    pub settings: Settings,
 }
 
 /// The parts of the agent that [`NodeSync`] reads and drives.
@@ -71,8 +75,7 @@ pub struct NodeHandles {
     pub policies: PolicyHandle,
     pub exits: ExitsHandle,
     pub presence: Presence,
-    /// Whether the operator has hidden the node (`weave hide`).
-    pub hidden: watch::Receiver<bool>,
+    pub exposure: watch::Receiver<Exposure>,
     pub identities: Identities,
     pub snapshots: watch::Receiver<Option<NodeSnapshot>>,
     pub status: watch::Sender<NodeStatus>,
@@ -118,7 +121,7 @@ impl NodeSync {
                     // effect.
                     continue;
                 }
-                Ok(()) = self.handles.hidden.changed() => self.apply().await,
+                Ok(()) = self.handles.exposure.changed() => self.apply().await,
                 Ok(()) = containers.changed() => {
                     if self.has_outdated_translations() {
                         self.apply().await;
@@ -145,7 +148,7 @@ impl NodeSync {
 
     /// Passes the spec for the newest snapshot to the network policies and to the reconciler.
     async fn apply(&mut self) {
-        self.current_options.is_hidden = *self.handles.hidden.borrow_and_update();
+        self.current_options.exposure = *self.handles.exposure.borrow_and_update();
         let Some(snapshot) = self.handles.snapshots.borrow_and_update().clone() else { return };
         let wanted_ipv6 = snapshot.ipv6;
         let other_ipv6 = snapshot.other_ipv6.clone();
@@ -242,6 +245,7 @@ impl NodeSync {
         let options = HostOptions {
             translations: self.read_translations(&snapshot),
             tcp_listeners: snapshot.tcp_listeners,
+            peer_extra_addresses: snapshot.peer_extra_addresses,
             masqueraded_peers,
             ..self.current_options.clone()
         };

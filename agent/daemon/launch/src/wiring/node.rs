@@ -104,6 +104,7 @@ impl Wiring {
             is_ipv6_only: settings.ipam.ipv6_only,
             ends_multicast,
             initial_options: derived::host_options(settings, self.tcp_port),
+            settings: settings.clone(),
         };
         let handles = NodeHandles {
             node: self.node.clone(),
@@ -112,7 +113,7 @@ impl Wiring {
             policies: traffic.policies.clone(),
             exits: traffic.exits.clone(),
             presence: parts.presence,
-            hidden: self.hidden.subscribe(),
+            exposure: self.exposure.subscribe(),
             identities: self.identities.clone(),
             snapshots: self.snapshots.clone(),
             status: parts.status,

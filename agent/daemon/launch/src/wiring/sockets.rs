@@ -73,7 +73,7 @@ impl Wiring {
             inviter: members.inviter.clone(),
             members,
             kubernetes: settings.kubernetes.clone(),
-            hidden: self.hidden.clone(),
+            exposure: self.exposure.clone(),
             status: self.status.clone(),
         }
     }
@@ -167,7 +167,7 @@ impl Wiring {
             is_ipv6_only: settings.ipam.ipv6_only,
             has_multicast: settings.network.multicast,
             dns_domain: derived::dns_domain(settings),
-            is_hidden: self.hidden.subscribe(),
+            exposure: self.exposure.subscribe(),
             notes: self.notes.clone(),
         })
     }

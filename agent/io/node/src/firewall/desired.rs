@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weave_kernel::names::{Mac, VXLAN, VXLAN6};
+use weave_kernel::names::{Mac, TUN, VXLAN, VXLAN6};
 use weave_nftables::Element as RawElement;
 use weave_proto::ipv6::IPV6_GATEWAY;
 use weave_proto::local::cni::PodPort;
@@ -17,7 +17,7 @@ use super::elements::{Element, Set};
 use super::render::SkeletonInputs;
 use super::ruleset::Ruleset;
 use super::sources::{merged, source_elements, whole_blocks};
-use crate::spec::{NodeSpec, PeerSpec};
+use crate::spec::{Exposure, NodeSpec, PeerSpec};
 
 /// Most elements of the set `blocks`: twice the number of blocks of the mesh's range, and half of the set's
 /// size.
@@ -73,6 +73,11 @@ fn elements(spec: &NodeSpec, inputs: &SkeletonInputs) -> Vec<Element> {
         }
     }
 
+    let other_nodes = spec.peers.iter().map(|peer| &peer.overlay).chain(&spec.options.peer_extra_addresses);
+    elements.extend(other_nodes.copied().map(Element::Node));
+    if inputs.filters_own_programs && spec.options.exposure == Exposure::Exposed {
+        elements.extend([VXLAN, VXLAN6, TUN].map(Element::ExposedTo));
+    }
     elements.extend(hiding_elements(spec));
     elements.extend(listener_elements(spec));
     elements
@@ -82,14 +87,13 @@ fn elements(spec: &NodeSpec, inputs: &SkeletonInputs) -> Vec<Element> {
 /// still reach it, for `weave check` and `weave trace`.
 fn hiding_elements(spec: &NodeSpec) -> Vec<Element> {
     let mut elements = Vec::new();
-    if spec.options.is_hidden
+    if spec.options.exposure == Exposure::Hidden
         && let Some(own) = spec.address
     {
         elements.push(Element::Hidden(own));
         if spec.options.ipv6.is_some() {
             elements.push(Element::Hidden(IPV6_GATEWAY.into()));
         }
-        elements.extend(spec.peers.iter().map(|peer| Element::Node(peer.overlay)));
     }
     elements
 }

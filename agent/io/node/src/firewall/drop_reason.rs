@@ -50,15 +50,19 @@ pub enum DropReason {
     ToHiddenNode,
     /// A pod sent an ICMP error about a packet that was not sent to it, or about the MTU between two nodes.
     ForgedIcmp,
-    /// Another host sent to the pods' range through this node, which has `--no-gateway`.
+    /// Another host sent to the pods' range through this node, which is no gateway.
     NoGateway,
+    /// A host that may enter through this node sent to a port of a node.
+    GatewayToNode,
+    /// A container of another node sent to a program of this node before `weave expose`.
+    NotExposed,
     /// A peer sent a packet through a tunnel to an address outside the pods' range.
     OutsideRange,
 }
 
 impl DropReason {
     /// All reasons, first those of the anti-spoofing filter in the table family `bridge`.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 21] = [
         Self::ForgedAddress,
         Self::ForgedMac,
         Self::ForgedArp,
@@ -77,6 +81,8 @@ impl DropReason {
         Self::ToHiddenNode,
         Self::ForgedIcmp,
         Self::NoGateway,
+        Self::GatewayToNode,
+        Self::NotExposed,
         Self::OutsideRange,
     ];
 
@@ -101,6 +107,8 @@ impl DropReason {
             Self::ToHiddenNode => "to_hidden_node",
             Self::ForgedIcmp => "forged_icmp",
             Self::NoGateway => "no_gateway",
+            Self::GatewayToNode => "gateway_to_node",
+            Self::NotExposed => "not_exposed",
             Self::OutsideRange => "outside_range",
         }
     }
@@ -126,6 +134,8 @@ impl DropReason {
             | Self::ToHiddenNode
             | Self::ForgedIcmp
             | Self::NoGateway
+            | Self::GatewayToNode
+            | Self::NotExposed
             | Self::OutsideRange => TableFamily::Inet,
         }
     }

@@ -77,6 +77,8 @@ pub(crate) enum Element {
     Hidden(IpAddr),
     /// Another node's address in the overlay.
     Node(IpAddr),
+    /// A tunnel device by which all containers reach the node's own programs.
+    ExposedTo(&'static str),
     /// A further address of a container, and that of its interface.
     Translation { from: IpAddr, to: IpAddr },
     /// The address of a container that can reach itself through a translation.
@@ -142,6 +144,7 @@ impl Element {
             Self::Hidden(IpAddr::V6(_)) => Set::Hidden6,
             Self::Node(IpAddr::V4(_)) => Set::Nodes,
             Self::Node(IpAddr::V6(_)) => Set::Nodes6,
+            Self::ExposedTo(_) => Set::ExposedTo,
             Self::Translation { from: IpAddr::V4(_), .. } => Set::Translations,
             Self::Translation { from: IpAddr::V6(_), .. } => Set::Translations6,
             Self::Hairpin(IpAddr::V4(_)) => Set::Hairpins,
@@ -171,7 +174,7 @@ impl Element {
             Self::PortMac { port, mac } => join(&[&device(port), &mac.0]),
             Self::PortAddress { port, address } => join(&[&device(port), &address.octets()]),
             Self::Port { port } => device(port).to_vec(),
-            Self::Origin { device: name, .. } => device(name).to_vec(),
+            Self::Origin { device: name, .. } | Self::ExposedTo(name) => device(name).to_vec(),
             // These two sets test whether two fields of a packet have the same address.
             Self::OwnQuote(address) => address.octets().repeat(2),
             Self::Hairpin(address) => octets(*address).repeat(2),

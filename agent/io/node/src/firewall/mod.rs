@@ -44,6 +44,7 @@ mod iptables_legacy;
 mod listed_rule;
 mod port_probe;
 mod received;
+mod refusal;
 mod ruleset;
 mod sources;
 
@@ -52,6 +53,8 @@ pub use drop_reason::{Counters, DropReason, DroppedPods};
 pub use hook_counters::Verdict;
 pub use port_probe::probe_ports;
 pub(crate) use received::VxlanTraffic;
+pub(crate) use refusal::refused_sources;
+pub use refusal::{Refusal, RefusedSources};
 pub use render::{FIRST_CLIENT_PORT, FLOW_REQUESTS};
 pub(crate) use ruleset::{
     Change, ObservedRuleset, Ruleset, element_additions, element_removals, removals_unless_replaced,

@@ -6,21 +6,23 @@
 //!
 //! [`routed`] has the rules of the table `inet weave`, and [`guard`] those of `bridge weave`. With
 //! `--multicast`, [`multicast`] adds rules to both tables, and with `--migrate-from`, [`old_network`] adds
-//! some to the first. So does [`flow_log`], unless the log is off, [`dns`] if the agent has a DNS server, and
-//! [`no_gateway`] with the option of that name. Without Kubernetes, that table also has [`translations`].
+//! some to the first. So do [`gateway`], [`flow_log`] unless the log is off, and [`dns`] if the agent has a DNS server.
+//! Without Kubernetes, that table also has [`translations`] and [`own_programs`].
 //! In a mesh with routes through other nodes, [`exits`] adds a few rules, and has a table of its own.
 
 mod common;
 mod dns;
 pub(crate) mod exits;
 mod flow_log;
+mod gateway;
 mod guard;
 mod icmp;
 mod inputs;
 mod masquerade;
 mod multicast;
-mod no_gateway;
 mod old_network;
+mod own_programs;
+mod refusals;
 mod routed;
 mod translations;
 
@@ -54,8 +56,9 @@ impl SkeletonInputs {
         if self.has_translations {
             translations::extend(&mut routed, self);
         }
-        if !self.is_gateway {
-            no_gateway::extend(&mut routed, self);
+        gateway::extend(&mut routed, self);
+        if self.filters_own_programs {
+            own_programs::extend(&mut routed, self);
         }
         if let Some(range) = self.ipv6 {
             icmp::note_narrow_paths(&mut routed, range);
@@ -80,9 +83,15 @@ impl SkeletonInputs {
     fn table(&self, table_family: TableFamily, chains: Vec<Chain>) -> Table {
         let mut counters = Vec::new();
         for reason in DropReason::ALL {
-            // The rules of these options add their counters themselves.
-            let is_optional = matches!(reason, DropReason::MulticastRate | DropReason::NoGateway);
-            if !is_optional && reason.table_family() == table_family {
+            // The rules for these reasons add their counters themselves.
+            let is_added_later = matches!(
+                reason,
+                DropReason::MulticastRate
+                    | DropReason::NoGateway
+                    | DropReason::GatewayToNode
+                    | DropReason::NotExposed
+            );
+            if !is_added_later && reason.table_family() == table_family {
                 counters.push(reason.name());
             }
         }
@@ -100,6 +109,7 @@ impl SkeletonInputs {
         set.needed_features().iter().all(|feature| match feature {
             Feature::Ipv6 => self.ipv6.is_some(),
             Feature::Translations => self.has_translations,
+            Feature::OwnPrograms => self.filters_own_programs,
             Feature::NoMasquerade => !self.no_masquerade.is_empty(),
         })
     }

@@ -33,6 +33,8 @@ fn applied(sources: &[Element]) -> (Ruleset, ObservedRuleset) {
         keep_client_addresses: true,
         source_ports: weave_nftables::SourcePorts::Keep,
         is_gateway: true,
+        gateway_clients: Vec::new(),
+        filters_own_programs: false,
         control_port: 6783,
         tcp_port: None,
         http_ports: BTreeSet::new(),

@@ -19,7 +19,7 @@ use weave_routes::forwarding::Forwarding;
 use super::error::NetError;
 use super::fail_closed::FailClosed;
 use super::forwarding::FirewallSnapshot;
-use crate::firewall::{Counters, DroppedPods};
+use crate::firewall::{Counters, DroppedPods, RefusedSources};
 use crate::spec::{NodeSpec, RoutesSpec};
 
 pub(super) struct ReconcilerChannels {
@@ -48,6 +48,7 @@ pub(super) enum Request {
     Pods { reply: oneshot::Sender<Vec<PodPort>> },
     Counters { reply: oneshot::Sender<Result<Counters, NetError>> },
     DroppedPods { reply: oneshot::Sender<Result<DroppedPods, NetError>> },
+    RefusedSources { reply: oneshot::Sender<Result<RefusedSources, NetError>> },
     VxlanTraffic { reply: oneshot::Sender<Result<BTreeMap<PeerName, PeerTraffic>, NetError>> },
     SendAsPod { pod: IpAddr, packet: Vec<u8>, reply: oneshot::Sender<Result<Instant, NetError>> },
     ProbeFirewalls { reply: oneshot::Sender<Result<Option<FirewallSnapshot>, NetError>> },

@@ -1,4 +1,4 @@
-//! Keeps packets from bypassing network policies and `--no-gateway` while the agent's nftables tables are missing.
+//! Keeps packets from bypassing network policies and a closed node while the agent's nftables tables are missing.
 //!
 //! `nft flush ruleset` deletes the tables, but no routing rule. So the chain that admits a packet sets a bit in its mark,
 //! routing rules discard the packets without that bit, and the first chain after routing clears it again:

@@ -23,7 +23,7 @@ use super::fail_closed::FailClosed;
 use super::forwarding::FirewallSnapshot;
 use super::reconciler;
 use super::sysctl::{self, Sysctls};
-use crate::firewall::{Counters, DroppedPods};
+use crate::firewall::{Counters, DroppedPods, RefusedSources};
 use crate::spec::{NodeSpec, RoutesSpec};
 
 /// Most requests in the queue. Each starting pod has one. Further requests wait until there is room.
@@ -161,6 +161,11 @@ impl NodeNetwork {
     /// Returns the pods whose packets the guard has recently dropped for their source address or their rate.
     pub async fn dropped_pods(&self) -> Result<DroppedPods, NetError> {
         self.request(|reply| Request::DroppedPods { reply }).await?
+    }
+
+    /// Returns the sources that the node has recently refused because the operator has not allowed them.
+    pub async fn refused_sources(&self) -> Result<RefusedSources, NetError> {
+        self.request(|reply| Request::RefusedSources { reply }).await?
     }
 
     /// Returns the counts of the packets that were received by VXLAN, by peer.

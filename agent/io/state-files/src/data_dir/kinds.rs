@@ -56,6 +56,7 @@ files! {
     USED_TOKENS: "used-tokens.json", "the fingerprints of the used join tokens";
     EXPECTED_OPTIONS: "expected-options.json", "the options of the last start";
     HIDDEN: "hidden", "the mark of a hidden node";
+    EXPOSED: "exposed", "the mark of an exposed node";
     OUTSIDE: "outside-cluster", "the mark of an outside machine";
     LAST_SEEN: "last-seen.json", "the times at which peers were last seen", unsaved: Some(ProblemKind::UnsavedLastSeen);
     IPV6_RANGES: "ipv6-ranges", "the IPv6 ranges", unsaved: Some(ProblemKind::UnsavedIpv6Ranges);

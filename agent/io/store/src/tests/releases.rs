@@ -135,7 +135,7 @@ fn released_member_lists_are_read_whole_and_their_signatures_hold() {
 
 #[tokio::test]
 async fn released_files_next_to_the_store_are_read_whole() {
-    let empty = [data_dir::HIDDEN, data_dir::OUTSIDE, data_dir::LOCKED];
+    let empty = [data_dir::HIDDEN, data_dir::EXPOSED, data_dir::OUTSIDE, data_dir::LOCKED];
     let tested_elsewhere = [
         data_dir::RESOLUTIONS,
         data_dir::FOLDER_POLICIES,

@@ -57,9 +57,7 @@ impl Router {
             if listing.entries.policies.is_none() {
                 continue;
             }
-            let listed = listing.entries.extra_addresses.iter().map(|&address| IpAddr::V4(address));
-            let owned = listed.filter(|&address| self.ipam.owner_of(address) == Some(listing.owner));
-            peers.insert(listing.owner, owned.collect());
+            peers.insert(listing.owner, self.owned_extra_addresses(&listing).collect());
         }
         peers
     }
@@ -91,6 +89,19 @@ impl Router {
     /// cluster have its policies, and cannot have the directory of an outside machine.
     pub(super) fn shares_policies_with(&self, features: Features) -> bool {
         features.has(Features::OUTSIDE) == self.topology.own_advertisement().features.has(Features::OUTSIDE)
+    }
+
+    /// Returns the extra addresses of all other nodes.
+    pub(super) fn peer_extra_addresses(&self) -> BTreeSet<IpAddr> {
+        let listings = self.directories.labels.listings().values().map(|peer| &peer.listing);
+        let others = listings.filter(|listing| listing.owner != self.me);
+        others.flat_map(|listing| self.owned_extra_addresses(listing)).collect()
+    }
+
+    /// Returns the extra addresses in a listing, except those outside its owner's ranges.
+    fn owned_extra_addresses(&self, listing: &Listing<NodeLabels>) -> impl Iterator<Item = IpAddr> {
+        let listed = listing.entries.extra_addresses.iter().map(|&address| IpAddr::V4(address));
+        listed.filter(|&address| self.ipam.owner_of(address) == Some(listing.owner))
     }
 
     /// Returns the addresses at which other agents accept links by TCP: the TCP targets, and the ports that

@@ -18,6 +18,7 @@ use crate::node::NodeSnapshot;
 struct NodeAddresses {
     address: Option<IpAddr>,
     extra_addresses: Vec<IpAddr>,
+    peer_extra_addresses: BTreeSet<IpAddr>,
     own_ranges: Vec<Cidr>,
     ipv6: Option<Ipv6Range>,
     other_ipv6: BTreeSet<Cidr>,
@@ -28,6 +29,7 @@ impl NodeAddresses {
     fn are_those_of(&self, snapshot: &NodeSnapshot) -> bool {
         self.address == snapshot.address
             && self.extra_addresses == snapshot.extra_addresses
+            && self.peer_extra_addresses == snapshot.peer_extra_addresses
             && self.own_ranges == snapshot.own_ranges
             && self.ipv6 == snapshot.ipv6
             && self.other_ipv6 == snapshot.other_ipv6
@@ -45,6 +47,7 @@ impl Router {
         NodeAddresses {
             address: self.own_addresses.exposed(),
             extra_addresses: self.extra_addresses(),
+            peer_extra_addresses: self.peer_extra_addresses(),
             own_ranges: self.ranges_of(self.me),
             ipv6: self.ipv6_range(),
             other_ipv6: self.other_ipv6_ranges(),
@@ -73,14 +76,22 @@ impl Router {
     }
 
     fn output_snapshot(&mut self, addresses: NodeAddresses, table: ForwardingTable) {
-        let NodeAddresses { address, extra_addresses, own_ranges, ipv6, other_ipv6, tcp_listeners } =
-            addresses;
+        let NodeAddresses {
+            address,
+            extra_addresses,
+            peer_extra_addresses,
+            own_ranges,
+            ipv6,
+            other_ipv6,
+            tcp_listeners,
+        } = addresses;
         let new = NodeSnapshot {
             universe: self.range,
             ipv6,
             other_ipv6,
             address,
             extra_addresses,
+            peer_extra_addresses,
             own_ranges,
             tcp_listeners,
             table: table.into(),

@@ -45,6 +45,8 @@ const SUSPECT_DROPS = {
   to_loopback: "A pod or another host sent to this node's loopback addresses.",
   pod_to_agent: "A pod sent to a port of the agents.",
   no_gateway: "Another host tried to reach the pods through this node, which is no gateway.",
+  gateway_to_node: "A client of this gateway sent to a node's own port.",
+  not_exposed: "A container of another node sent to a program of this node, which is not exposed.",
   outside_range: "A peer sent a packet through a tunnel to an address outside the range.",
   to_hidden_node: "A container connected to this node, which is hidden.",
   unknown_port: "A frame came from a bridge port that belongs to no pod.",

@@ -19,6 +19,7 @@ pub(super) struct Counters {
     pub(super) damaged: Reading<u64>,
     pub(super) drops: Reading<firewall::Counters>,
     pub(super) dropped_pods: Reading<firewall::DroppedPods>,
+    pub(super) refused: Reading<firewall::RefusedSources>,
     pub(super) send_rates: SendRates,
     /// The bits per second of the pods that send the most, by their label.
     pub(super) top_senders: BTreeMap<String, u64>,
@@ -45,7 +46,13 @@ impl<T> Reading<T> {
 impl Counters {
     /// Returns a warning with the first error, if the last attempt of any reading has failed.
     pub(super) fn warning(&self) -> Option<String> {
-        let errors = [&self.drops.error, &self.dropped_pods.error, &self.received.error, &self.damaged.error];
+        let errors = [
+            &self.drops.error,
+            &self.dropped_pods.error,
+            &self.refused.error,
+            &self.received.error,
+            &self.damaged.error,
+        ];
         let error = errors.into_iter().find_map(Option::as_ref)?;
         Some(format!("the counters of packets in the status and the metrics are outdated: {error}"))
     }

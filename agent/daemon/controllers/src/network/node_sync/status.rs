@@ -6,15 +6,17 @@ use std::time::{Duration, Instant};
 
 use weave_event_loop::Input;
 use weave_kernel::names;
+use weave_node::firewall::Refusal;
 use weave_node::net::send_rates::SendRates;
 use weave_node::net::{NodeHealth, damaged_packets};
+use weave_node::spec::Exposure;
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::NodeStatus;
 use weave_reporting::notes::ProblemKind;
 use weave_status::problems::BAD_CHECKSUM;
 
-use super::NodeSync;
 use super::counters::Counters;
+use super::{NodeSync, refused};
 
 /// The peers' counters are read every `1 + peers / PEERS_PER_INTERVAL` intervals, because reading those of
 /// 5,000 takes a tenth of a second.
@@ -80,6 +82,7 @@ impl NodeSync {
         // The reconciler applies the newest spec before it answers, so the health below includes that spec.
         counters.drops.update(self.handles.node.counters().await);
         counters.dropped_pods.update(self.handles.node.dropped_pods().await);
+        counters.refused.update(self.handles.node.refused_sources().await);
         let health = self.handles.node.health();
         self.ipv6.report(&health);
         self.report_refusals(&health);
@@ -123,6 +126,15 @@ impl NodeSync {
         for (reason, pods) in &counters.dropped_pods.value {
             dropped_pods.insert(reason.name().to_owned(), pods.iter().map(dropped_label).collect());
         }
+        let is_exposed = self.current_options.exposure == Exposure::Exposed;
+        // The kernel still lists the containers that `weave expose` has since allowed.
+        let refused = counters
+            .refused
+            .value
+            .iter()
+            .filter(|(refusal, _)| !(is_exposed && *refusal == Refusal::NotExposed));
+        let refused =
+            refused.map(|&(refusal, source)| refused::describe(refusal, source, &self.config.settings));
 
         NodeStatus {
             bridge: self.config.initial_options.names.bridge.to_owned(),
@@ -130,7 +142,9 @@ impl NodeSync {
             address: bridge.as_ref().and_then(|bridge| bridge.address),
             ipv6_range: bridge.as_ref().and_then(|bridge| bridge.ipv6).map(Into::into),
             ipv6_only: self.config.is_ipv6_only && self.current_options.ipv6.is_some(),
-            hidden: self.current_options.is_hidden,
+            hidden: self.current_options.exposure == Exposure::Hidden,
+            local_only: self.current_options.filters_own_programs && !is_exposed,
+            gateway_clients: self.current_options.gateway_clients.clone(),
             extra_addresses: bridge.as_ref().map(|bridge| bridge.extra_addresses.clone()).unwrap_or_default(),
             mtu: bridge.map(|bridge| bridge.mtu),
             // The event loop counts the pods.
@@ -144,6 +158,7 @@ impl NodeSync {
             routes: self.handles.exits.status.borrow().clone(),
             drops,
             dropped_pods,
+            refused: refused.collect(),
             top_senders: counters.top_senders.clone(),
             vxlan_peers: counters.received.value.clone(),
         }

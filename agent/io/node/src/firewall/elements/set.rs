@@ -115,9 +115,11 @@ sets! {
     Listeners => Properties::new(Inet, "listeners", &[Ipv4, Port]).per_peer(),
     /// The node's own address in the overlay, after `weave hide`.
     Hidden => Properties::new(Inet, "hidden", &[Ipv4]),
-    /// The other nodes' addresses in the overlay, which still reach a hidden one. Empty unless the node is
-    /// hidden.
+    /// The other nodes' addresses in the overlay. They reach this node even if it is not exposed, and a gateway's
+    /// clients do not reach them.
     Nodes => Properties::new(Inet, "nodes", &[Ipv4]).per_peer(),
+    /// All tunnel devices after `weave expose`, and otherwise none. A change of the rules would reset the table's counters.
+    ExposedTo => Properties::new(Inet, "exposed_to", &[Device]).needs(&[Feature::OwnPrograms]),
     /// A map from further addresses of containers to those of their interfaces.
     Translations => Properties::new(Inet, "translations", &[Ipv4])
         .map_to(MapValue::Data(Ipv4))
@@ -199,6 +201,8 @@ pub(crate) enum Feature {
     Ipv6,
     /// Further addresses of containers are translated. That is only done without Kubernetes.
     Translations,
+    /// The node's own programs can be closed. That, too, is only done without Kubernetes.
+    OwnPrograms,
     /// `--no-masquerade` names a network.
     NoMasquerade,
 }

@@ -8,7 +8,8 @@ use std::net::IpAddr;
 
 use weave_kernel::names::{TUN, VXLAN, VXLAN6};
 use weave_kernel::uapi::ARPHRD_ETHER;
-use weave_nftables::{Chain, Field, Layer, Rule, Table, octets, packet_path};
+use weave_nftables::uapi::IPPROTO_ICMPV6;
+use weave_nftables::{Chain, Field, IpFamily, Layer, Rule, Table, octets, packet_path};
 use weave_proto::{Cidr, Names};
 
 use crate::firewall::drop_reason::DropReason;
@@ -113,6 +114,20 @@ pub(super) fn count_and_drop(rule: Rule, reason: DropReason) -> Rule {
 pub(super) fn leaving_overlay(names: &Names, rule: Rule) -> Rule {
     except_devices(rule, Field::OUTPUT_NAME, &["lo", names.bridge, VXLAN, VXLAN6, TUN])
         .lacks_prefix(Field::OUTPUT_NAME, names.port_prefix)
+}
+
+/// Matches a server's packets, and ICMP errors about a client's packets.
+pub(super) fn is_reply() -> Rule {
+    const IP_CT_DIR_REPLY: u8 = 1;
+    rule().equals(Field::CONNECTION_DIRECTION, [IP_CT_DIR_REPLY])
+}
+
+/// Matches pings (RFC 792, RFC 4443).
+pub(super) fn echo_request(family: IpFamily) -> Rule {
+    match family {
+        IpFamily::V4 => rule().ipv4().icmp().equals(ICMP_TYPE, [8]),
+        IpFamily::V6 => rule().ipv6().equals(Field::PROTOCOL, [IPPROTO_ICMPV6]).equals(ICMP_TYPE, [128]),
+    }
 }
 
 /// Matches connections whose destination is translated, as for a published port or a Service.

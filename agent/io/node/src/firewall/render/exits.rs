@@ -29,7 +29,7 @@ use weave_routes::forwarding::{NextHop, Selection};
 
 use super::common::{
     DESTINATION_PORT, FRAME_FROM, FixedChain, ICMP_TYPE, TUNNEL_PREFIX, chain, differs_network,
-    equals_network, from_ethernet, prepend, prepend_if_present, rule, with_dnat,
+    equals_network, from_ethernet, is_reply, prepend, prepend_if_present, rule, with_dnat,
 };
 use super::inputs::{PodFamily, SkeletonInputs};
 use crate::firewall::elements::{ROUTES_TABLE, device};
@@ -44,7 +44,6 @@ const DOCKER_GATEWAY_BRIDGE: &str = "docker_gwbridge";
 /// The flag in the state of a connection's first packet: `NF_CT_STATE_BIT(IP_CT_NEW)`.
 const NEW_CONNECTION: [u8; 4] = 8_u32.to_ne_bytes();
 const ORIGINAL: [u8; 1] = [0];
-const REPLY: [u8; 1] = [1];
 const DNS_PORT: u16 = 53;
 
 /// Maps from a pod's address, and from the MAC address of a second interface, to the chain with the pod's routes.
@@ -395,10 +394,6 @@ fn chain_name(selection: Option<Selection>) -> String {
 
 fn from_any_tunnel() -> Rule {
     rule().has_prefix(Field::INPUT_NAME, TUNNEL_PREFIX)
-}
-
-fn is_reply() -> Rule {
-    rule().equals(Field::CONNECTION_DIRECTION, REPLY)
 }
 
 fn routed(rule: Rule) -> Rule {

@@ -38,6 +38,10 @@ pub(crate) struct SkeletonInputs {
     pub source_ports: SourcePorts,
     /// Whether other hosts may route packets into the mesh's range through this node.
     pub is_gateway: bool,
+    /// The networks whose hosts may do so even if it is no gateway.
+    pub gateway_clients: Vec<Cidr>,
+    /// Whether the node's own programs can be closed to the containers of other nodes.
+    pub filters_own_programs: bool,
     /// The UDP port for links between agents.
     pub control_port: u16,
     /// The TCP port for links.
@@ -106,6 +110,8 @@ impl SkeletonInputs {
             keep_client_addresses: spec.options.keep_client_addresses,
             source_ports: spec.options.source_ports,
             is_gateway: spec.options.is_gateway,
+            gateway_clients: spec.options.gateway_clients.clone(),
+            filters_own_programs: spec.options.filters_own_programs,
             control_port: spec.options.control_port,
             tcp_port: spec.options.tcp_port,
             http_ports: spec.options.http_ports.clone(),

@@ -8,7 +8,7 @@ use weave_proto::local::cni::PodPort;
 use super::*;
 use crate::firewall::desired;
 use crate::net::tests::lab;
-use crate::spec::{HostOptions, NodeSpec, PeerSpec};
+use crate::spec::{Exposure, HostOptions, NodeSpec, PeerSpec};
 
 pub(crate) fn spec() -> NodeSpec {
     NodeSpec {
@@ -42,6 +42,9 @@ pub(crate) fn spec() -> NodeSpec {
             tcp_listeners: [([192, 168, 0, 2], 443).into(), "[fd00::3]:443".parse().unwrap()].into(),
             has_flow_log: true,
             serves_dns: true,
+            is_gateway: false,
+            filters_own_programs: true,
+            exposure: Exposure::LocalOnly,
             translations: Some([([10, 33, 0, 9].into(), [10, 33, 0, 2].into())].into()),
             ..HostOptions::default()
         },
@@ -64,6 +67,7 @@ fn rules_depend_on_options_but_not_on_peers_and_pods() {
     fewer.pods.clear();
     fewer.options.translations = Some([].into());
     fewer.options.tcp_listeners.clear();
+    fewer.options.exposure = Exposure::Exposed;
     assert_eq!(objects(&fewer), base);
     let changes: [fn(&mut NodeSpec); 8] = [
         |spec| spec.address = None,

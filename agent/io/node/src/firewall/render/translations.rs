@@ -20,7 +20,7 @@ pub(super) fn extend(table: &mut Table, inputs: &SkeletonInputs) {
             IpFamily::V4 => (Set::Translations, Set::Hairpins),
             IpFamily::V6 => (Set::Translations6, Set::Hairpins6),
         };
-        // Packets of other hosts are left out, because `--no-gateway` accepts translated connections.
+        // Packets of other hosts are left out, because a closed node accepts translated connections.
         translations.push(family.sent_from_range(rule()).destination_nat_by_map(family.ip, map.name()));
 
         // A container that connects to itself would drop a packet with its own address as the source.

@@ -2,6 +2,7 @@ use super::*;
 use crate::net::desired::desired;
 use crate::net::plan::plan_update;
 use crate::net::tests::lab::{cidr, ip, name, port, route_to, spec};
+use crate::spec::Exposure;
 
 /// Returns peers of which some share a name, an address or a range, and some are invalid.
 fn candidates() -> Vec<PeerSpec> {
@@ -36,7 +37,7 @@ fn selection(bits: u32) -> NodeSpec {
     };
     spec.options.no_masquerade = vec![cidr("192.168.77.0/24")];
     spec.options.masqueraded_peers.extend(select([ip("192.168.77.2"), ip("192.168.77.98")], bits >> 11));
-    spec.options.is_hidden = bits >> 14 & 1 == 1;
+    spec.options.exposure = if bits >> 14 & 1 == 1 { Exposure::Hidden } else { Exposure::Exposed };
     spec
 }
 

@@ -14,7 +14,7 @@ use crate::firewall::{Verdict, accept_rules, denial};
 use crate::net::error::NetError;
 use crate::net::forward_probe;
 use crate::net::kernel::Kernel;
-use crate::spec::{ForwardAccept, NodeSpec};
+use crate::spec::{Exposure, ForwardAccept, NodeSpec};
 
 /// Sends test packets through the chains. Adds or removes the accept rules, as the operator has chosen, and
 /// returns what is still dropped.
@@ -87,7 +87,7 @@ pub(super) fn foreign_chains(kernel: &Kernel) -> Result<Vec<ForeignChain>, Kerne
     for &family in IpFamily::enabled(kernel.options.ipv6.is_some()) {
         chains.extend(foreign::forward_chains(&kernel.netfilter, family)?);
     }
-    if kernel.options.serves_dns && !kernel.options.is_hidden {
+    if kernel.options.serves_dns && kernel.options.exposure != Exposure::Hidden {
         chains.extend(foreign::input_chains(&kernel.netfilter)?);
     }
     Ok(chains)

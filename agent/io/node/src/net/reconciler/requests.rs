@@ -7,7 +7,7 @@ use std::vec::IntoIter;
 use tokio::time::Instant;
 
 use super::Reconciler;
-use crate::firewall::{DroppedPods, dynamic_sets};
+use crate::firewall::{DroppedPods, dynamic_sets, refused_sources};
 use crate::net::channels::{AttachRequest, DetachRequest, Request, send_reply};
 use crate::net::error::NetError;
 use crate::net::forwarding::FirewallSnapshot;
@@ -35,6 +35,9 @@ impl Reconciler {
                 Request::Pods { reply } => send_reply(reply, self.pods.current()),
                 Request::Counters { reply } => send_reply(reply, self.kernel.counters().map_err(Into::into)),
                 Request::DroppedPods { reply } => send_reply(reply, self.dropped_pods()),
+                Request::RefusedSources { reply } => {
+                    send_reply(reply, refused_sources(&self.kernel.netfilter).map_err(Into::into))
+                }
                 Request::VxlanTraffic { reply } => {
                     send_reply(reply, self.kernel.vxlan_traffic().map_err(Into::into))
                 }

@@ -31,6 +31,8 @@ fn node_spec() -> NodeSpec {
     let options = HostOptions {
         ipv6: prefix.range(cidr("10.32.0.0/12"), None),
         is_gateway: false,
+        gateway_clients: vec![cidr("192.0.2.0/24")],
+        filters_own_programs: true,
         forwards_all: false,
         serves_dns: true,
         has_flow_log: true,
