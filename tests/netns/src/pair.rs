@@ -20,6 +20,8 @@ use crate::wait::eventually;
 
 /// A password that is strong enough to cause no warning.
 pub const PASSWORD: &str = "--password=Ndq0zJk1fR2uQmTg7xVwYb4cHs8eLpAo";
+/// The option with which other hosts of the lab can route packets to pods through a node.
+pub const AS_GATEWAY: &str = "--no-gateway=false";
 /// The rule of a network that blocks fastdp and sleeve. Only QUIC passes, whose packets have one of their first two bits set.
 pub const BLOCK_TUNNEL_PORTS: &str = "udp dport 6783-6785 @th,64,8 < 0x40 drop";
 /// The rule of a network that blocks sleeve on both of its ports.

@@ -108,7 +108,7 @@ fn long_nodes_behind_nats_and_a_proxy_and_a_docker_host_form_one_network() {
 fn install(cluster: &Cluster, hub: &Host, proxy: &Proxy) -> Result<()> {
     let peers = format!("{0} tcp://{0}:{TCP_PORT}", hub.address());
     let env = json!({
-        "WEAVE_NO_GATEWAY": "true", "KUBE_PEERS": peers, "HTTPS_PROXY": proxy.url(),
+        "KUBE_PEERS": peers, "HTTPS_PROXY": proxy.url(),
     });
     let values = hub.folder().join("values.yaml");
     let api_server = json!({"host": cluster.plane().address(), "port": API_PORT});

@@ -181,6 +181,8 @@ fn run_steps(lab: &Lab, cluster: &mut KubeadmCluster) -> Result<()> {
     })?;
     wait_source(&observer.client, PARTNER, exit)?;
     ensure!(!has_rules_for_policies(cluster)?, "the rollback has left routing rules for the policy");
+    let rules = cluster.machines[1].host.ns()?.ip("rule")?;
+    ensure!(!rules.contains("lookup 8832"), "the rollback has left the rules of a closed node: {rules}");
     for flow in [stream, routed] {
         flow.wait_echoes(10)?;
         flow.finish()?;

@@ -13,6 +13,7 @@ use serde_json::{Value, json};
 use weave_netns::api_server::ApiServer;
 use weave_netns::lab::OUTSIDE;
 use weave_netns::ns::Netns;
+use weave_netns::pair::AS_GATEWAY;
 use weave_netns::probe::{self, PORT};
 use weave_netns::rng::SeededRng;
 use weave_netns::rules::{Service, kube_proxy};
@@ -216,7 +217,7 @@ fn new_log_has_idle_and_early_connections_and_notices_counters_lost_after_a_cras
         // Another option makes the agent replace the table that has counted this connection.
         a.kill_agent()?;
         traffic.tcp(web.ns(), (db.address(), 81).into(), "web db")?;
-        a.launch(&AgentOptions::founder(1, &[]).flag("--no-gateway"))?;
+        a.launch(&AgentOptions::founder(1, &[]).flag(AS_GATEWAY))?;
         wait_flows(&a, &[], &traffic.made)?;
 
         a.kill_agent()?;

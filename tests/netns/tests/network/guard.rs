@@ -14,6 +14,7 @@ use weave_netns::cni::INTERFACE;
 use weave_netns::host::UPLINK;
 use weave_netns::ns::{Netns, format_mac};
 use weave_netns::packet::{self, ArpOperation, BROADCAST, EtherType, Station};
+use weave_netns::pair::AS_GATEWAY;
 use weave_netns::probe::{self, Probe, Server};
 use weave_netns::raw_link::RawLink;
 use weave_netns::wait::{throughout, until};
@@ -329,6 +330,7 @@ fn a_pod_reaches_no_port_of_any_agent() {
     run_in_lab(|lab| {
         let scene = Scene::with_flags(lab, &["--metrics-addr=0.0.0.0:6782"])?;
         let (near, far, attacker) = (&scene.hosts[0], &scene.hosts[1], scene.attacker.ns());
+        far.weave(&["expose"])?;
         let node = near.ns()?;
         let (bridge, lo, other) = (overlay_address(near)?, Ipv4Addr::LOCALHOST, far.address());
         // A Service, a hostPort or an operator's rule may redirect ports of the node to an agent.
@@ -376,7 +378,7 @@ fn a_pod_reaches_no_port_of_any_agent() {
 #[ignore = "needs root: make test"]
 fn underlay_packets_with_a_pod_address_are_dropped_and_counted() {
     run_in_lab(|lab| {
-        let scene = Scene::new(lab)?;
+        let scene = Scene::with_flags(lab, &[AS_GATEWAY])?;
         let stranger = lab.host("stranger")?;
         let macs = (scene.hosts[0].ns()?.mac(UPLINK)?, stranger.ns()?.mac(UPLINK)?);
         let link = RawLink::open(&*stranger.ns()?, UPLINK)?;

@@ -4,6 +4,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use weave_netns::pair::AS_GATEWAY;
 use weave_netns::probe::{self, PORT, Server};
 use weave_netns::wait::within;
 use weave_netns::{eventually, run_in_lab};
@@ -60,7 +61,8 @@ fn pod_reaches_an_encrypting_node_in_a_network_without_masquerading() {
 #[ignore = "needs root: make test"]
 fn timed_routing_rules_of_other_programs_do_not_divert_pods() {
     run_in_lab(|lab| {
-        let hosts = lab.mesh(&["a"])?;
+        // A closed node has further rules.
+        let hosts = lab.mesh_with(&["a"], |options| options.flag(AS_GATEWAY))?;
         let (one, other, node) = (hosts[0].pod("one")?, hosts[0].pod("other")?, hosts[0].ns()?);
         node.ip("route add default via 172.30.0.254 table 52")?;
         let by_source = format!("add pref 5270 from {} lookup 52", hosts[0].address());

@@ -24,7 +24,7 @@ use weave_netns::{AgentOptions, Host, Lab, Pair, PathKind, Pod, eventually, run_
 const RANGE: &str = "fd00:6::a20:0/108";
 
 /// Returns the address that belongs to an IPv4 address with [`PREFIX`].
-fn twin(address: Ipv4Addr) -> Ipv6Addr {
+pub(crate) fn twin(address: Ipv4Addr) -> Ipv6Addr {
     Ipv6Addr::from_bits(0xfd00_0006 << 96 | u128::from(address.to_bits()))
 }
 

@@ -12,6 +12,7 @@ mod dscp;
 mod ecn;
 mod encryption;
 mod exits;
+mod exposure;
 mod express_queue;
 mod firewall_reload;
 mod firewalls;

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::host::UPLINK;
+use weave_netns::pair::AS_GATEWAY;
 use weave_netns::probe::{self, Flow, Probe};
 use weave_netns::wait::{ensure_at_most, pause, throughout};
 use weave_netns::{
@@ -90,7 +91,7 @@ fn jumbo_frames_are_used_with_sleeve(family: Family) {
 in_both_families!(too_large_mss_is_lowered_for_hosts_without_icmp);
 fn too_large_mss_is_lowered_for_hosts_without_icmp(family: Family) {
     family.run_in_lab(|lab| {
-        let host = lab.single_node()?;
+        let host = lab.mesh_with(&["node"], |options| options.flag(AS_GATEWAY))?.remove(0);
         let pod = host.pod("runner")?;
         let other = lab.host("outside")?;
         let outside = other.ns()?;

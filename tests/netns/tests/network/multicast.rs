@@ -15,6 +15,7 @@ use weave_netns::command::{self, ChildGuard};
 use weave_netns::host::UPLINK;
 use weave_netns::ns::Netns;
 use weave_netns::packet::{self, BROADCAST};
+use weave_netns::pair::AS_GATEWAY;
 use weave_netns::raw_link::RawLink;
 use weave_netns::wait::{pause, throughout, until};
 use weave_netns::{
@@ -351,7 +352,7 @@ fn stream_of_iperf_arrives_and_switching_off_removes_all() {
 fn forged_multicast_of_pods_and_of_outsiders_is_dropped() {
     for kind in [PathKind::Fastdp, PathKind::Sleeve] {
         run_in_lab(|lab| {
-            let pair = Pair::with_flags(lab, kind, 1500, &[MULTICAST])?;
+            let pair = Pair::with_flags(lab, kind, 1500, &[MULTICAST, AS_GATEWAY])?;
             let (sender, near) = (&pair.one, pair.hosts[0].pod("near")?);
             let members = [Member::join(&near, GROUP)?, Member::join(&pair.other, GROUP)?];
             members.iter().try_for_each(|member| member.wait(sender, 100))?;

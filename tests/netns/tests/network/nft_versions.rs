@@ -45,7 +45,7 @@ fn all_nft_versions_can_list_and_load_the_agents_tables() {
 #[test]
 #[ignore = "needs other versions of nft: make test-system"]
 fn all_nft_versions_can_list_and_load_the_tables_with_ipv6() {
-    list_and_load(&["--ipv6-prefix=auto", "--no-gateway"]);
+    list_and_load(&["--ipv6-prefix=auto"]);
 }
 
 fn list_and_load(flags: &[&str]) {

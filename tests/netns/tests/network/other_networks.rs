@@ -11,6 +11,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::capture::Capture;
 use weave_netns::ns::Netns;
+use weave_netns::pair::AS_GATEWAY;
 use weave_netns::probe::{self, Flow, PORT, Server};
 use weave_netns::{Family, Host, Pair, PathKind, eventually, in_both_families};
 
@@ -72,7 +73,7 @@ impl Lan {
 in_both_families!(route_through_a_peer_does_not_reach_its_lan);
 fn route_through_a_peer_does_not_reach_its_lan(family: Family) {
     family.run_in_lab(|lab| {
-        let pair = Pair::with_flags(lab, PathKind::Fastdp, 1500, &["--no-gateway"])?;
+        let pair = Pair::with_flags(lab, PathKind::Fastdp, 1500, &[])?;
         let lan = Lan::new(&pair.hosts[1], family)?;
         let _server = lan.serve(&pair)?;
         let sender = pair.hosts[0].ns()?;
@@ -122,7 +123,7 @@ fn only_translated_packets_of_fastdp_reach_the_lan(family: Family) {
 
 in_both_families!(only_translated_packets_of_sleeve_reach_the_lan);
 fn only_translated_packets_of_sleeve_reach_the_lan(family: Family) {
-    only_translated_packets_reach_the_lan(family, PathKind::Sleeve, &["--no-gateway"]);
+    only_translated_packets_reach_the_lan(family, PathKind::Sleeve, &[AS_GATEWAY]);
 }
 
 in_both_families!(only_translated_packets_of_quic_reach_the_lan);
@@ -132,5 +133,5 @@ fn only_translated_packets_of_quic_reach_the_lan(family: Family) {
 
 in_both_families!(only_translated_packets_of_a_relay_reach_the_lan);
 fn only_translated_packets_of_a_relay_reach_the_lan(family: Family) {
-    only_translated_packets_reach_the_lan(family, PathKind::Relay, &["--no-gateway"]);
+    only_translated_packets_reach_the_lan(family, PathKind::Relay, &[AS_GATEWAY]);
 }

@@ -65,8 +65,7 @@ fn nodes_and_pods_reach_each_other() {
         let _servers = [near.serve()?, far.serve()?];
         let node = hosts[0].ns()?;
         let _node_server = Server::start(&node, "node", probe::PORT)?;
-        let status = hosts[0].status(&[])?;
-        let own = status["node"]["address"].as_str().unwrap_or_default().to_owned();
+        let own = hosts[0].weave(&["expose"])?.trim().to_owned();
         for pod in [&near, &far] {
             let seen =
                 eventually("the node reaches a pod", || probe::reach(&node, pod.service(), pod.name()))?;

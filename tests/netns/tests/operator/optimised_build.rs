@@ -129,12 +129,12 @@ fn ensure_equal(written: &Netns, expected: &Netns, table: &str, kind: &str) -> R
 /// Returns a namespace that has the golden firewall, with the address of this node. It lacks the rules with a text of `omitted`.
 fn golden_firewall(host: &Host, omitted: &[&str]) -> Result<Netns> {
     let reference = host.bare_pod(&format!("golden-{}", host.name()))?;
-    let address = host.weave(&["expose"])?;
+    let address = host.status(&[])?["node"]["address"].take();
     let golden: String = GOLDEN_FIREWALL
         .split_inclusive('\n')
         .filter(|line| !omitted.iter().any(|text| line.contains(text)))
         .collect();
-    reference.nft(&golden.replace(GOLDEN_ADDRESS, address.trim()))?;
+    reference.nft(&golden.replace(GOLDEN_ADDRESS, address.as_str().context("the node has no address")?))?;
     Ok(reference)
 }
 
@@ -143,14 +143,14 @@ fn golden_firewall(host: &Host, omitted: &[&str]) -> Result<Netns> {
 fn rules_in_the_kernel_are_those_of_the_golden_files() {
     run_in_lab(|lab| {
         let Scene { hosts, server, cluster, .. } = &Scene::new(lab, &[])?;
-        // Only the second agent runs without Kubernetes, and so has a DNS server and translations.
+        // Only the second agent runs without Kubernetes, and so has a DNS server, translations and closed programs.
         let second_reference = golden_firewall(&hosts[1], &[])?;
         let node = hosts[0].ns()?;
         let reference = golden_firewall(&hosts[0], &["dnat ip to", "@hairpins"])?;
-        for chain in ["before_dnat", "into_overlay", "dns_of_node", "translate_for_node"] {
+        for chain in ["before_dnat", "into_overlay", "dns_of_node", "translate_for_node", "own_programs"] {
             ensure_equal(&*hosts[1].ns()?, &second_reference, "inet weave", &format!("chain {chain}"))?;
         }
-        for chain in ["dns_of_node", "translate_for_node"] {
+        for chain in ["dns_of_node", "translate_for_node", "own_programs", "refuse_not_exposed"] {
             reference.nft(&format!("delete chain inet weave {chain}"))?;
         }
         for table in ["inet weave", "bridge weave"] {

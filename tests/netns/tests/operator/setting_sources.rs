@@ -42,16 +42,17 @@ fn one_node_is_the_gateway_and_opened_nodes_are_named() {
         ensure_says(&admin, &["settings", "--all"], "WEAVE_FORWARD_ACCEPT=VALUE")?;
         eventually("the gateway forwards", || through(&door)?.reply())?;
         through(&admin)?.ensure_dropped().context("through another node")?;
-        admin.ensure_fails(&["set", "no-gateway="], "needs no-gateway=true")?;
+        admin.ensure_fails(&["set", "no-gateway=false"], "gateways")?;
         admin.weave(&["set", "gateways="])?;
         through(&door)?.ensure_dropped().context("through the former gateway")?;
 
-        ensure_says(&admin, &["set", "no-gateway="], OPEN)?;
+        // Without the mesh's value, each node has the default.
+        admin.weave(&["set", "no-gateway="])?;
         door.stop_agent()?;
         door.resume()?;
-        wait_warnings(&door, &[OPEN])?;
-        admin.weave(&["set", "no-gateway=false"])?;
-        wait_warnings(&door, &[])
+        through(&door)?.ensure_dropped().context("without a value")?;
+        ensure_says(&admin, &["set", "no-gateway=false"], OPEN)?;
+        eventually("every node forwards", || through(&admin)?.reply()).map(drop)
     });
 }
 

@@ -9,6 +9,7 @@ use weave_netns::command::{self, ChildGuard};
 use weave_netns::containerd::IMAGE;
 use weave_netns::lab::OUTSIDE;
 use weave_netns::ns::Netns;
+use weave_netns::pair::AS_GATEWAY;
 use weave_netns::probe::{Probe, Server, ensure_all_dropped, ping, reach};
 use weave_netns::{Docker, Host, eventually, run_in_lab};
 
@@ -221,7 +222,7 @@ fn extra_address_of_a_node_survives_a_reboot_and_moves() {
 #[ignore = "needs root: make test"]
 fn containers_reach_the_node_unless_it_is_hidden() {
     run_in_lab(|lab| {
-        let hosts = lab.mesh(&["a", "b"])?;
+        let hosts = lab.mesh_with(&["a", "b"], |options| options.flag(AS_GATEWAY))?;
         let (a, b) = (&hosts[0], &hosts[1]);
         let (near, far) = (a.pod("near")?, b.pod("far")?);
         let node = a.ns()?;
@@ -234,7 +235,7 @@ fn containers_reach_the_node_unless_it_is_hidden() {
         ping(outside, near.address()).and_then(|()| ping(outside, far.address()))?;
 
         ensure!(address(a, &["hide"])? == exposed, "another address was hidden");
-        expect_error(a, &["hide"], 0, "resolve no names now; `weave expose`")?;
+        expect_error(a, &["hide"], 0, "resolve no names now; `weave expose --local-only`")?;
         ensure_all_dropped(&[&near, &far].map(|pod| Probe::ping(pod.ns(), exposed)))?;
         for pod in [&near, &far] {
             ping(&node, pod.address())?;

@@ -12,6 +12,7 @@ use weave_netns::cni::{self, Call, INTERFACE};
 use weave_netns::command::{self, ChildGuard};
 use weave_netns::fingerprint::difference;
 use weave_netns::ns::Netns;
+use weave_netns::pair::AS_GATEWAY;
 use weave_netns::probe::{self, Flow};
 use weave_netns::wait::ensure_at_most;
 use weave_netns::{AgentOptions, Host, Pod, eventually, run_in_lab};
@@ -205,7 +206,7 @@ fn deleted_data_directory_causes_a_warning_and_refuses_pods() {
 #[ignore = "needs root: make test"]
 fn pod_with_several_networks_replies_through_the_requested_one() {
     run_in_lab(|lab| {
-        let hosts = lab.mesh(&["a", "b"])?;
+        let hosts = lab.mesh_with(&["a", "b"], |options| options.flag(AS_GATEWAY))?;
         let (node, far, pod) = (hosts[0].ns()?, hosts[1].pod("far")?, hosts[0].bare_pod("several")?);
         // The default route belongs to another plugin's network.
         node.ip(&format!("link add other0 type veth peer name eth0 netns {}", pod.name()))?;

@@ -11,6 +11,7 @@ use anyhow::{Context as _, Result, ensure};
 use weave_netns::command::{self, ChildGuard};
 use weave_netns::family::IPV6_PREFIX;
 use weave_netns::ns::Netns;
+use weave_netns::pair::AS_GATEWAY;
 use weave_netns::probe::ping;
 use weave_netns::wait::{deadline, throughout, within};
 use weave_netns::{AgentOptions, Host, Lab, eventually, run_in_lab};
@@ -311,7 +312,8 @@ fn busy_container_uses_only_its_share_and_is_named() {
 #[ignore = "needs root: make test"]
 fn only_the_node_and_its_containers_get_answers() {
     run_in_lab(|lab| {
-        let (hosts, outsider) = (lab.mesh(&["a", "b"])?, lab.host("outsider")?);
+        let (hosts, outsider) =
+            (lab.mesh_with(&["a", "b"], |options| options.flag(AS_GATEWAY))?, lab.host("outsider")?);
         let (near, far) = (hosts[0].pod("near")?, hosts[1].pod("far")?);
         let (node, outside) = (hosts[0].ns()?, outsider.ns()?);
         for ns in [near.ns(), &node] {

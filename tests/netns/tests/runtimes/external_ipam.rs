@@ -1,6 +1,6 @@
 //! Pods whose address another IPAM plugin allocates, outside of weave's range.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -98,6 +98,12 @@ fn external_pod_reaches_its_node_all_pods_and_the_outside() {
             let seen = reach(&pod.namespace, to.service(), to.name())?.client;
             ensure!(seen.ip().to_string() == bridge, "{} sees {seen} instead of {bridge}", to.name());
         }
+        // The other node would take it for its node.
+        let other_node: IpAddr = serde_json::from_value(hosts[1].status(&[])?["node"]["address"].take())?;
+        let _program = Server::start(&*hosts[1].ns()?, "program", PORT)?;
+        let [of_pod, of_node] =
+            [&pod.namespace, &node].map(|from| Probe::tcp(from, (other_node, PORT).into()));
+        of_pod.with_control(of_node).ensure_dropped()?;
         let seen = reach(&pod.namespace, outside, "outside")?.client;
         ensure!(seen.ip() == hosts[0].address(), "the outside sees {seen}");
         ensure_weave_ipam_leaves_alone(&pod)?;

@@ -144,7 +144,7 @@ impl Scene {
         let policies = host.create_policy_dir()?;
         let policy_dir = format!("--policy-dir={}", policies.display());
         // In Kubernetes, `--no-masq-local` is the default.
-        host.launch(&AgentOptions::default().flags(&["--no-gateway", "--no-masq-local", &policy_dir]))?;
+        host.launch(&AgentOptions::default().flags(&["--no-masq-local", &policy_dir]))?;
         host.wait_ready()?;
         Ok(Self { node: Node(host), node_addresses, client: client.ns()?, client_addresses })
     }

@@ -140,7 +140,7 @@ impl Site {
                     matches!(target, SocketAddr::V4(it) if matches!(it.ip().octets(), [10, 32..48, ..]));
                 // Docker publishes a port on all addresses of the server, including new ones.
                 if is_in_mesh {
-                    is_gateway || target.port() == PUBLISHED_PORT
+                    (is_gateway && matches!(target.port(), 80 | 81)) || target.port() == PUBLISHED_PORT
                 } else {
                     target.port() == AGENT_PORT
                 }
