@@ -50,6 +50,7 @@ pub const AF_BRIDGE: u8 = libc::AF_BRIDGE as u8;
 pub const ARPHRD_ETHER: u16 = libc::ARPHRD_ETHER;
 pub const IFLA_IFNAME: u16 = 3;
 pub const IFLA_MTU: u16 = 4;
+pub const IFLA_MASTER: u16 = 10;
 
 // linux/neighbour.h
 pub const NDA_DST: u16 = libc::NDA_DST;

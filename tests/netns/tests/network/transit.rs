@@ -236,6 +236,31 @@ fn bridge_of_another_program_still_passes_frames_through_netfilter(family: Famil
     });
 }
 
+in_both_families!(pods_reach_only_published_ports_on_bridges_of_docker);
+fn pods_reach_only_published_ports_on_bridges_of_docker(family: Family) {
+    family.run_in_lab(|lab| {
+        let pair = Pair::from_hosts(lab.mesh_with(&["a", "b"], |options| options.flag(PASSWORD))?)?;
+        let host = &pair.hosts[0];
+        let (node, container) = (host.ns()?, Neighbour::new(host, family, 1)?);
+        let address = if family == Family::Ipv4 { "192.168.1.1/24" } else { "fd00:1::1/64 nodad" };
+        node.ip_batch(&format!(
+            "link add br-lan up type bridge\nlink set lan1 master br-lan\naddr flush dev lan1\n\
+             addr add {address} dev br-lan\naddr add fe80::1/64 dev br-lan nodad\n"
+        ))?;
+        container.ns.ip("neighbour flush all")?;
+        let direct = Probe::tcp(pair.one.ns(), container.service);
+        wait_reply("the pod reaches a bridge of another program", &direct)?;
+
+        node.ip_batch("link set lan1 down\nlink set lan1 name veth12ab34c\nlink set veth12ab34c up\n")?;
+        let published = publish(&node, (container.router, 8080).into(), container.service)?;
+        wait_reply("the published port answers", &Probe::tcp(pair.one.ns(), published))?;
+        eventually("the bridge is closed", || direct.ensure_dropped())?;
+        let refused = || Ok(host.status(&[])?["node"]["refused"].to_string());
+        until("the status names the refusal", refused, |shown| shown.contains("unpublished_port"))?;
+        Probe::tcp(&node, container.service).reply().map(drop)
+    });
+}
+
 in_both_families!(packets_pass_through_a_node_whose_forward_chain_drops);
 fn packets_pass_through_a_node_whose_forward_chain_drops(family: Family) {
     family.run_in_lab(|lab| {

@@ -45,6 +45,8 @@ fn docker_that_starts_after_the_agent_opens_only_published_ports() {
 
         let outbound = Probe::tcp(&job, (OUTSIDE.parse::<Ipv4Addr>()?, PORT).into());
         eventually("the container of weave reaches other networks", || outbound.reply())?;
+        let published = Probe::tcp(&job, (host.address(), 8080).into());
+        Probe::tcp(&job, private).with_control(published).ensure_dropped()?;
         // Docker puts its jump first whenever it creates a bridge. After this, the agent has inserted last.
         docker.run("iptables -F FORWARD")?;
         docker.run("iptables -A FORWARD -j DOCKER-USER")?;

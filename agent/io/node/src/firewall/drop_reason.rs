@@ -56,13 +56,15 @@ pub enum DropReason {
     GatewayToNode,
     /// A container of another node sent to a program of this node before `weave expose`.
     NotExposed,
+    /// A pod sent to a container on a bridge of Docker or podman, other than through a published port.
+    UnpublishedPort,
     /// A peer sent a packet through a tunnel to an address outside the pods' range.
     OutsideRange,
 }
 
 impl DropReason {
     /// All reasons, first those of the anti-spoofing filter in the table family `bridge`.
-    pub const ALL: [Self; 21] = [
+    pub const ALL: [Self; 22] = [
         Self::ForgedAddress,
         Self::ForgedMac,
         Self::ForgedArp,
@@ -83,6 +85,7 @@ impl DropReason {
         Self::NoGateway,
         Self::GatewayToNode,
         Self::NotExposed,
+        Self::UnpublishedPort,
         Self::OutsideRange,
     ];
 
@@ -109,6 +112,7 @@ impl DropReason {
             Self::NoGateway => "no_gateway",
             Self::GatewayToNode => "gateway_to_node",
             Self::NotExposed => "not_exposed",
+            Self::UnpublishedPort => "unpublished_port",
             Self::OutsideRange => "outside_range",
         }
     }
@@ -136,6 +140,7 @@ impl DropReason {
             | Self::NoGateway
             | Self::GatewayToNode
             | Self::NotExposed
+            | Self::UnpublishedPort
             | Self::OutsideRange => TableFamily::Inet,
         }
     }

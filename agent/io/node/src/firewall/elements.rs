@@ -63,6 +63,8 @@ pub(crate) enum Element {
     Sender(Mac),
     /// The address of an external pod of this node.
     ExternalPod(Ipv4Addr),
+    /// A bridge of Docker or podman.
+    RuntimeBridge(String),
     /// The chain for packets that arrive by a device.
     Origin { device: &'static str, chain: &'static str },
     /// A destination that ARP messages of pods may have.
@@ -134,6 +136,7 @@ impl Element {
             Self::Block6 { .. } => Set::Blocks6,
             Self::Sender(_) => Set::Senders,
             Self::ExternalPod(_) => Set::ExternalPods,
+            Self::RuntimeBridge(_) => Set::RuntimeBridges,
             Self::Origin { .. } => Set::Origins,
             Self::Receiver(_) => Set::Receivers,
             Self::AgentPort(_) => Set::AgentPorts,
@@ -173,7 +176,7 @@ impl Element {
             Self::Pod { port, mac, address } => join(&[&device(port), &mac.0, &octets(*address)]),
             Self::PortMac { port, mac } => join(&[&device(port), &mac.0]),
             Self::PortAddress { port, address } => join(&[&device(port), &address.octets()]),
-            Self::Port { port } => device(port).to_vec(),
+            Self::Port { port: name } | Self::RuntimeBridge(name) => device(name).to_vec(),
             Self::Origin { device: name, .. } | Self::ExposedTo(name) => device(name).to_vec(),
             // These two sets test whether two fields of a packet have the same address.
             Self::OwnQuote(address) => address.octets().repeat(2),

@@ -27,10 +27,12 @@ pub enum Refusal {
     GatewayToNode,
     /// A container of another node connects to a program of this node, which is not exposed.
     NotExposed,
+    /// A pod connects to a container on a bridge of Docker or podman, other than through a published port.
+    UnpublishedPort,
 }
 
 impl Refusal {
-    const ALL: [Self; 3] = [Self::NoGateway, Self::GatewayToNode, Self::NotExposed];
+    const ALL: [Self; 4] = [Self::NoGateway, Self::GatewayToNode, Self::NotExposed, Self::UnpublishedPort];
 
     /// Returns the reason under which its packets are counted.
     pub const fn reason(self) -> DropReason {
@@ -38,6 +40,7 @@ impl Refusal {
             Self::NoGateway => DropReason::NoGateway,
             Self::GatewayToNode => DropReason::GatewayToNode,
             Self::NotExposed => DropReason::NotExposed,
+            Self::UnpublishedPort => DropReason::UnpublishedPort,
         }
     }
 

@@ -6,7 +6,7 @@
 //!
 //! [`routed`] has the rules of the table `inet weave`, and [`guard`] those of `bridge weave`. With
 //! `--multicast`, [`multicast`] adds rules to both tables, and with `--migrate-from`, [`old_network`] adds
-//! some to the first. So do [`gateway`], [`flow_log`] unless the log is off, and [`dns`] if the agent has a DNS server.
+//! some to the first. So do [`gateway`], [`runtime_bridges`], [`flow_log`] unless the log is off, and [`dns`] if the agent has a DNS server.
 //! Without Kubernetes, that table also has [`translations`] and [`own_programs`].
 //! In a mesh with routes through other nodes, [`exits`] adds a few rules, and has a table of its own.
 
@@ -24,6 +24,7 @@ mod old_network;
 mod own_programs;
 mod refusals;
 mod routed;
+mod runtime_bridges;
 mod translations;
 
 use weave_nftables::{Chain, IpFamily, Table, TableFamily};
@@ -56,6 +57,7 @@ impl SkeletonInputs {
         if self.has_translations {
             translations::extend(&mut routed, self);
         }
+        runtime_bridges::extend(&mut routed, self);
         gateway::extend(&mut routed, self);
         if self.filters_own_programs {
             own_programs::extend(&mut routed, self);
@@ -90,6 +92,7 @@ impl SkeletonInputs {
                     | DropReason::NoGateway
                     | DropReason::GatewayToNode
                     | DropReason::NotExposed
+                    | DropReason::UnpublishedPort
             );
             if !is_added_later && reason.table_family() == table_family {
                 counters.push(reason.name());

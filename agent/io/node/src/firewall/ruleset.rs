@@ -127,6 +127,10 @@ impl Ruleset {
         self.sets.get(&set).into_iter().flatten().map(Element::encode)
     }
 
+    pub(crate) fn set_runtime_bridges(&mut self, names: &BTreeSet<String>) {
+        self.sets.insert(Set::RuntimeBridges, names.iter().cloned().map(Element::RuntimeBridge).collect());
+    }
+
     pub(crate) fn has_pods(&self) -> bool {
         self.sets.get(&Set::Ports).is_some_and(|ports| !ports.is_empty())
     }

@@ -66,6 +66,7 @@ mod raw;
 mod reconciler;
 mod router_advertisements;
 mod rules;
+mod runtime_bridges;
 mod state;
 mod step;
 mod sysctl;

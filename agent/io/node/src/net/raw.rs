@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use weave_kernel::names::ROUTE_PROTOCOL;
 use weave_kernel::read_u32;
-use weave_kernel::uapi::{AF_BRIDGE, IFLA_IFNAME, IFLA_MTU, NUD_INCOMPLETE, RTA_DST, RTA_OIF};
+use weave_kernel::uapi::{AF_BRIDGE, IFLA_IFNAME, IFLA_MASTER, IFLA_MTU, NUD_INCOMPLETE, RTA_DST, RTA_OIF};
 use weave_nftables::address_from;
 use weave_proto::Cidr;
 
@@ -69,6 +69,11 @@ pub(super) fn is_unresolved_neighbour(payload: &[u8]) -> bool {
 pub(super) fn device_name(payload: &[u8]) -> Option<&str> {
     let name = weave_kernel::attribute(payload.get(DEVICE_HEADER_LEN..)?, IFLA_IFNAME)?;
     Some(std::str::from_utf8(name).ok()?.trim_end_matches('\0'))
+}
+
+/// Returns whether the device is a port of a bridge or a bond.
+pub(super) fn has_master(payload: &[u8]) -> bool {
+    payload.get(DEVICE_HEADER_LEN..).and_then(|list| weave_kernel::attribute(list, IFLA_MASTER)).is_some()
 }
 
 pub(super) fn device_mtu(payload: &[u8]) -> Option<u32> {

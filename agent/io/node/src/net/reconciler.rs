@@ -129,6 +129,8 @@ struct Reconciler {
     released_addresses: BTreeSet<IpAddr>,
     foreign_firewalls: ForeignFirewalls,
     transit: Transit,
+    /// The bridges of Docker and podman at the last observation.
+    runtime_bridges: BTreeSet<String>,
     exits: Exits,
     closed_node_rules: FailClosed,
     health: Health,
@@ -175,6 +177,7 @@ impl Reconciler {
             released_addresses: BTreeSet::new(),
             foreign_firewalls: ForeignFirewalls::default(),
             transit: Transit::default(),
+            runtime_bridges: BTreeSet::new(),
             health: Health::default(),
         })
     }
@@ -358,7 +361,8 @@ impl Reconciler {
     /// notifications, because most of these are about the tables of other programs, such as kube-proxy.
     fn firewall_matches(&self) -> Result<bool, NetError> {
         let spec = self.current_spec(Scope::Complete).ok_or(NetError::NotReady)?;
-        let DesiredState { firewall: desired, .. } = desired::desired(&spec)?;
+        let DesiredState { firewall: mut desired, .. } = desired::desired(&spec)?;
+        desired.set_runtime_bridges(&self.runtime_bridges);
         let observed = firewall::observe::observe(&self.kernel.netfilter)?;
         Ok(firewall::replacement_or_additions(&desired, &observed).is_none()
             && firewall::removals_unless_replaced(&desired, &observed).is_none())

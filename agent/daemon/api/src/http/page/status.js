@@ -46,6 +46,7 @@ const SUSPECT_DROPS = {
   pod_to_agent: "A pod sent to a port of the agents.",
   no_gateway: "Another host tried to reach the pods through this node, which is no gateway.",
   gateway_to_node: "A client of this gateway sent to a node's own port.",
+  unpublished_port: "A container sent to an unpublished port on a bridge of Docker or podman.",
   not_exposed: "A container of another node sent to a program of this node, which is not exposed.",
   outside_range: "A peer sent a packet through a tunnel to an address outside the range.",
   to_hidden_node: "A container connected to this node, which is hidden.",

@@ -17,6 +17,10 @@ pub(super) fn describe(refusal: Refusal, source: IpAddr, settings: &Settings) ->
              or `weave invite` in a locked mesh"
                 .to_owned(),
         ),
+        Refusal::UnpublishedPort => (
+            "has sent to the address of a container on a bridge of Docker or podman",
+            "start that container with `--publish PORT:PORT` and connect to this node, or attach it to weave".to_owned(),
+        ),
         Refusal::NotExposed => (
             "is a container of another node, and has sent to a program of this node",
             "run `weave expose` on this node, which opens its ports to the containers of all nodes".to_owned(),

@@ -103,6 +103,8 @@ sets! {
     /// Addresses of this node's external pods. The kernel's name, `guests`, is an older word for them. It
     /// stays, because released versions use it.
     ExternalPods => Properties::new(Inet, "guests", &[Ipv4]),
+    /// The bridges of Docker and podman. These elements follow the kernel's devices, not the spec.
+    RuntimeBridges => Properties::new(Inet, "runtime_bridges", &[Device]),
     /// A map from the agent's devices to the chains for packets that arrive by them.
     Origins => Properties::new(Inet, "origins", &[Device]).size(ORIGIN_DEVICES).map_to(MapValue::Verdict),
     /// The destinations that ARP messages of pods may have: the bridge's address and the broadcast address.

@@ -24,7 +24,7 @@ use crate::net::observe::{ObservedState, Scope};
 use crate::net::plan::{Plan, plan, steps_on_existing_devices};
 use crate::net::state::{DesiredState, TUNNEL_DEVICES};
 use crate::net::watch::WatchFilter;
-use crate::net::{desired, overlap};
+use crate::net::{desired, overlap, runtime_bridges};
 use crate::spec::NodeSpec;
 
 /// Attempts per pass. The second repairs what the kernel removed because of the first: a new MAC address
@@ -73,7 +73,7 @@ impl Reconciler {
         let closed = closed_ranges(&spec);
         self.closed_node_rules.narrow(&closed);
         let mut problems = match desired::desired(&spec) {
-            Ok(desired) => self.apply(&desired, scope)?,
+            Ok(mut desired) => self.apply(&mut desired, scope)?,
             Err(error) => vec![Problem::of_node(&error)],
         };
         // This follows `apply`, which takes the queued notifications as handled.
@@ -139,7 +139,7 @@ impl Reconciler {
     }
 
     /// Observes, plans and executes until no step is left. Returns what could not be done.
-    fn apply(&mut self, desired: &DesiredState, scope: Scope) -> Result<Vec<Problem>, NeedsCompletePass> {
+    fn apply(&mut self, desired: &mut DesiredState, scope: Scope) -> Result<Vec<Problem>, NeedsCompletePass> {
         if desired.ipv6.is_some()
             && let Err(error) = self.route_watch.include_ipv6()
         {
@@ -159,6 +159,7 @@ impl Reconciler {
                 Err(error) => return Ok(vec![Problem::of_node(&error)]),
             };
 
+            self.follow_runtime_bridges(desired, &observed);
             let plan = plan(desired, &observed);
             if plan.steps.is_empty() {
                 // Earlier errors no longer matter. For example, a pod was deleted after the observation.
@@ -178,6 +179,16 @@ impl Reconciler {
             self.health.on_steps(&plan.steps);
             errors = self.kernel.execute(&plan.steps);
             attempt += 1;
+        }
+    }
+
+    /// Adds the bridges that must be closed to pods to the desired state. A new one does not count as a repair.
+    fn follow_runtime_bridges(&mut self, desired: &mut DesiredState, observed: &ObservedState) {
+        let bridges = runtime_bridges::find(&observed.devices);
+        desired.firewall.set_runtime_bridges(&bridges);
+        if bridges != self.runtime_bridges {
+            self.health.on_own_change();
+            self.runtime_bridges = bridges;
         }
     }
 

@@ -15,6 +15,7 @@ use weave_proto::{Cidr, Ipv6Range, Names};
 
 use crate::net::observe::Scope;
 use crate::net::raw;
+use crate::net::runtime_bridges;
 use crate::net::step::Step;
 
 use super::subscription::{Subscription, notified_attribute};
@@ -78,7 +79,10 @@ impl WatchFilter {
             Some(Scope::Local)
         } else if self.is_on_our_device(payload) || is_own_device(self.names, name) {
             Some(Scope::Complete)
-        } else if self.has_foreign_devices {
+        } else if self.has_foreign_devices
+            || runtime_bridges::is_default_name(name)
+            || raw::has_master(payload)
+        {
             Some(Scope::Local)
         } else {
             None

@@ -1,0 +1,77 @@
+//! Recognises the bridges of Docker and podman, which the firewall closes to pods.
+//!
+//! A host's uplink can be a bridge too, and can have any name. So a bridge counts only while all its ports are veth devices.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::observe::{ObservedDevice, Shape};
+
+/// Returns the names of the bridges that lead only to containers of Docker or podman.
+pub(super) fn find(devices: &BTreeMap<String, ObservedDevice>) -> BTreeSet<String> {
+    let mut found = BTreeSet::new();
+    for (name, bridge) in devices.iter().filter(|(_, device)| matches!(device.shape, Shape::Bridge { .. })) {
+        let ports = || devices.iter().filter(|(_, device)| device.master == Some(bridge.index));
+        // Docker lets the operator name a bridge, but not its ports.
+        let is_of_runtime = is_default_name(name) || ports().any(|(port, _)| is_docker_port(port));
+        if is_of_runtime && ports().all(|(_, port)| port.kind == "veth") {
+            found.insert(name.clone());
+        }
+    }
+    found
+}
+
+/// Returns whether Docker or podman gives a bridge this name by itself.
+pub(super) fn is_default_name(name: &str) -> bool {
+    let is_numbered = |prefix| name.strip_prefix(prefix).is_some_and(|rest| rest.parse::<u32>().is_ok());
+    matches!(name, "docker0" | "docker_gwbridge")
+        || has_hex_suffix(name, "br-", 12)
+        || is_numbered("podman")
+        || is_numbered("cni-podman")
+}
+
+/// CNI plugins and LXD use eight digits.
+fn is_docker_port(name: &str) -> bool {
+    has_hex_suffix(name, "veth", 7)
+}
+
+fn has_hex_suffix(name: &str, prefix: &str, digits: usize) -> bool {
+    name.strip_prefix(prefix)
+        .is_some_and(|rest| rest.len() == digits && rest.bytes().all(|byte| byte.is_ascii_hexdigit()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn is_closed(bridge: &str, ports: &[&str]) -> bool {
+        let shape = Shape::Bridge { plain: true, filters_vlans: false };
+        let mut devices = BTreeMap::from([(
+            bridge.to_owned(),
+            ObservedDevice { index: 1, shape, ..ObservedDevice::default() },
+        )]);
+        for &name in ports {
+            let kind = if name.starts_with("veth") { "veth" } else { "" }.to_owned();
+            devices.insert(
+                name.to_owned(),
+                ObservedDevice { kind, master: Some(1), ..ObservedDevice::default() },
+            );
+        }
+        find(&devices).contains(bridge)
+    }
+
+    #[test]
+    fn bridges_of_runtimes_are_found_by_their_name_or_their_ports() {
+        for name in ["docker0", "docker_gwbridge", "br-0123456789ab", "podman1", "cni-podman0"] {
+            assert!(is_closed(name, &[]) && is_closed(name, &["veth0"]), "{name}");
+        }
+        assert!(is_closed("shop", &["veth12ab34c"]));
+    }
+
+    #[test]
+    fn uplinks_and_bridges_of_other_programs_stay_open() {
+        assert!(!is_closed("docker0", &["veth12ab34c", "eth0"]));
+        assert!(!is_closed("br-lan", &[]));
+        assert!(!is_closed("cni0", &["veth12ab34cd"]));
+        assert!(!is_closed("weave", &["vethwepl1234567"]));
+    }
+}
