@@ -12,6 +12,7 @@ mod inputs;
 mod ipv6;
 mod live_migration;
 mod migration;
+mod no_options;
 mod one_mesh;
 mod outside_clients;
 mod pod_cidr;
