@@ -65,15 +65,15 @@ pub use log_options::{LogFormat, LogLevel, LogSettings};
 pub use mesh::{ConnLimit, MeshSettings, parse_port};
 pub(crate) use migration::MigrationSettings;
 pub use migration::SKIP_MIGRATION;
-pub use node::{Accelerate, NodeSettings};
+pub use node::NodeSettings;
 pub use option_spec::OptionSpec;
 pub use paths::PathSettings;
 pub use services::DnsSettings;
 pub(crate) use services::{MulticastSettings, PolicySettings};
 pub use table::NetworkSettings;
 pub(crate) use tcp::TcpSettings;
-pub use tunnels::{Encrypt, TunnelSettings};
-pub use values::{Mtu, Networks};
+pub use tunnels::TunnelSettings;
+pub use values::{Accelerate, Encrypt, Mtu, Networks};
 pub use weave_topology::Target;
 
 /// The directory of the sockets.

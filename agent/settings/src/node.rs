@@ -1,9 +1,9 @@
 //! The settings of the node's own network: masquerading, forwarding, the eBPF fast path and the flow log.
 
-use clap::{ArgAction, Args, ValueEnum};
+use clap::{ArgAction, Args};
 use weave_node::spec::ForwardAccept;
 
-use crate::values::{Networks, forward_accept, parse_lenient_switch, parse_switch};
+use crate::values::{Accelerate, Networks, forward_accept, parse_lenient_switch, parse_switch};
 
 /// The node's network.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -43,13 +43,4 @@ pub struct NodeSettings {
     #[arg(long, value_name = "SWITCH", env = "WEAVE_FLOW_LOG", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
           default_value = "true", default_missing_value = "true", value_parser = parse_switch)]
     pub flow_log: bool,
-}
-
-/// Whether to use the flow cache.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Accelerate {
-    /// Repeat the firewall's verdict for 100 ms, with Linux 6.6 and the capability BPF
-    Auto,
-    /// Pass each packet through the firewall
-    Never,
 }

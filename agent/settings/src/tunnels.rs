@@ -10,7 +10,7 @@ use weave_paths::Method;
 use zeroize::Zeroizing;
 
 use super::OptionSpec;
-use super::values::{List, ListOf, SettingValue as _, parse_lenient_switch};
+use super::values::{List, ListOf, parse_lenient_switch};
 
 /// Methods and encryption of packets between nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -35,31 +35,6 @@ pub struct TunnelSettings {
     #[arg(long, value_name = "SWITCH", env = "WEAVE_NO_FASTDP", num_args = 0..=1, require_equals = true, action = ArgAction::Set,
           default_value = "false", default_missing_value = "true", value_parser = parse_lenient_switch)]
     pub no_fastdp: bool,
-}
-
-/// Which packets between nodes are encrypted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Encrypt {
-    /// Those that cross the internet.
-    Auto,
-    /// All, except those to trusted subnets.
-    Always,
-    /// Only those for which the peer asks, or which VXLAN cannot carry.
-    Never,
-}
-
-impl Encrypt {
-    /// The spelling of [`Self::Auto`]. The other values are spelled like a switch.
-    pub const AUTO: &str = "auto";
-
-    pub const fn is_always(self) -> bool {
-        matches!(self, Self::Always)
-    }
-
-    /// Parses the option. As in Weave Net, an unknown word turns encryption on.
-    pub(crate) fn parse_leniently(text: &str) -> Result<Self, Infallible> {
-        Ok(Self::parse_value(text).unwrap_or(if text.is_empty() { Self::Auto } else { Self::Always }))
-    }
 }
 
 fn method_parser() -> impl TypedValueParser<Value = Method> {

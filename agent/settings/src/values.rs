@@ -1,6 +1,7 @@
 //! Has one parser for each kind of value in commands, options and variables. Blanks and a byte order mark
 //! around a value have no meaning.
 
+mod choice;
 mod error;
 mod limits;
 mod list;
@@ -21,6 +22,7 @@ use weave_peer::TOKEN_PREFIXES;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_topology::Target;
 
+pub use self::choice::{Accelerate, Encrypt};
 pub(crate) use self::error::TEMPORARY_ADVICE;
 pub use self::error::ValueError;
 pub(crate) use self::limits::MAX_MULTICAST_RATE;

@@ -7,14 +7,12 @@ use std::path::PathBuf;
 use std::str::FromStr;
 
 use weave_dns::Domain;
-use weave_node::spec::ForwardAccept;
 use weave_os::text::trim;
 use weave_policy::Protocol;
 use weave_proto::{Cidr, Ipv6Prefix};
 
 use super::limits::{Mtu, Networks};
 use super::{List, OFF, OrOff, ValueError, list_items, or_off, parse_port_of, parse_switch, parse_trimmed};
-use crate::{Accelerate, Encrypt};
 
 /// The prefix lengths of the largest and the smallest pod CIDR.
 const RANGE_PREFIXES: RangeInclusive<u8> = 8..=29;
@@ -67,55 +65,6 @@ impl SettingValue for bool {
 
     fn text(&self) -> String {
         self.to_string()
-    }
-}
-
-impl SettingValue for Encrypt {
-    const FORM: OptionForm = OptionForm::Switch;
-
-    fn parse_value(text: &str) -> Result<Self, ValueError> {
-        match parse_switch(text) {
-            Ok(true) => Ok(Self::Always),
-            Ok(false) => Ok(Self::Never),
-            Err(_) if trim(text).eq_ignore_ascii_case(Self::AUTO) => Ok(Self::Auto),
-            Err(_) => Err(ValueError::Encrypt),
-        }
-    }
-
-    fn text(&self) -> String {
-        match self {
-            Self::Auto => Self::AUTO.to_owned(),
-            Self::Always | Self::Never => self.is_always().text(),
-        }
-    }
-}
-
-/// Returns whether the text is `auto`, and not `never`.
-fn parse_is_auto(text: &str) -> Result<bool, ValueError> {
-    match trim(text).to_ascii_lowercase().as_str() {
-        "auto" => Ok(true),
-        "never" => Ok(false),
-        _ => Err(ValueError::AutoOrNever),
-    }
-}
-
-impl SettingValue for ForwardAccept {
-    fn parse_value(text: &str) -> Result<Self, ValueError> {
-        Ok(if parse_is_auto(text)? { Self::Auto } else { Self::Never })
-    }
-
-    fn text(&self) -> String {
-        if *self == Self::Auto { "auto" } else { "never" }.to_owned()
-    }
-}
-
-impl SettingValue for Accelerate {
-    fn parse_value(text: &str) -> Result<Self, ValueError> {
-        Ok(if parse_is_auto(text)? { Self::Auto } else { Self::Never })
-    }
-
-    fn text(&self) -> String {
-        if *self == Self::Auto { "auto" } else { "never" }.to_owned()
     }
 }
 

@@ -166,7 +166,7 @@ fn encryption_and_policies_outlast_a_damaged_record_of_the_options() {
         let (a, b) = (lab.host("a")?, lab.host("b")?);
         let folder = a.folder().join("policies");
         std::fs::create_dir(&folder)?;
-        let policy = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: closed, namespace: shop}, spec: {podSelector: {}}}";
+        let policy = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: closed, namespace: lab}, spec: {podSelector: {}}}";
         std::fs::write(folder.join("closed.yaml"), policy)?;
         start(&a, &["--encrypt", "--policy-dir", &folder.display().to_string()])?;
         start(&b, &["--token", &a.token()?, "--no-policies"])?;
