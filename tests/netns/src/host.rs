@@ -146,11 +146,10 @@ impl Host {
         &self.folder
     }
 
-    /// Creates a directory for `--policy-dir` that restricts nothing. An empty one would hold new containers.
+    /// Creates an empty directory for `--policy-dir`.
     pub fn create_policy_dir(&self) -> Result<PathBuf> {
         let path = self.folder().join("policies");
         std::fs::create_dir_all(&path)?;
-        std::fs::write(path.join("namespace.yaml"), "{kind: Namespace, metadata: {name: unused}}")?;
         Ok(path)
     }
 

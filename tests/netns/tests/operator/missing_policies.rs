@@ -122,7 +122,11 @@ fn policies_are_switched_on_node_by_node() {
         eventually("running containers work", || probe::ask_tcp(client.ns(), server.service()))?;
 
         b.stop_agent()?;
-        b.launch(&AgentOptions::secured().flag(&write_policy(&b)?))?;
+        b.launch(
+            &AgentOptions::secured().flag(&format!("--policy-dir={}", b.create_policy_dir()?.display())),
+        )?;
+        wait_held(&b, "copy them to")?;
+        write_policy(&b)?;
         b.wait_ready()?;
         b.pod("new")?;
         eventually("the policy applies", || Probe::tcp(client.ns(), server.service()).ensure_dropped())

@@ -482,8 +482,6 @@ fn published_port_of_an_isolated_container_is_reported() {
     run_in_lab(|lab| {
         let policies = lab.scratch().join("policies");
         std::fs::create_dir(&policies)?;
-        // An empty directory would hold new containers.
-        std::fs::write(policies.join("namespace.yaml"), "{kind: Namespace, metadata: {name: unused}}")?;
         let scene = Scene::new(lab, &[&format!("--policy-dir={}", policies.display())])?;
         scene.docker.run(&format!("{CREATE} weave"))?;
         scene.docker.run(&format!(

@@ -136,6 +136,11 @@ impl Content {
         file.is_none_or(|file| self.folder.join(file).starts_with(gap))
     }
 
+    /// Returns whether the folder exists, and has no file that could be meant as a manifest.
+    pub(super) fn is_blank(&self) -> bool {
+        !self.is_missing && self.found.objects.is_empty() && self.gaps.is_empty() && self.notes.is_empty()
+    }
+
     /// Returns why this cannot be the first content of the folder. `None` if it was read whole, and has
     /// objects.
     pub(super) fn shortfall(&self) -> Option<String> {

@@ -2,7 +2,7 @@
 //!
 //! While any manifest has an error, the *last good* policies of the whole folder stay in force. They are
 //! saved, so that this also holds after a restart. A node without last good policies attaches no containers
-//! until it has read the whole folder.
+//! while the folder is missing or has an error.
 
 mod filling;
 mod reader;
@@ -49,6 +49,9 @@ pub struct Folder {
     policies: watch::Sender<Option<FolderPolicies>>,
 }
 
+/// Tells whether a [`Folder`] has ever had content.
+pub struct FolderContent(pub(super) watch::Receiver<Option<FolderPolicies>>);
+
 impl Folder {
     /// Reads the folder. The policies that the last run has saved stand in for what cannot be read.
     pub fn open(path: &Path, data_dir: &Path) -> Self {
@@ -75,6 +78,11 @@ impl Folder {
 
     pub(super) fn subscribe(&self) -> watch::Receiver<Option<FolderPolicies>> {
         self.policies.subscribe()
+    }
+
+    /// Returns a handle that says whether the folder has had policies or namespaces, and so is not blank.
+    pub fn watch_content(&self) -> FolderContent {
+        FolderContent(self.subscribe())
     }
 
     fn objects(&self) -> Option<&FolderPolicies> {
@@ -178,12 +186,14 @@ impl Folder {
         }
     }
 
-    /// Returns why the node attaches no containers. `None` if it has policies.
+    /// Returns why the node attaches no containers. `None` if it has policies, or if the folder is blank: an
+    /// operator may write the first policy later. [`super::PeerPolicies`] decides that case.
     pub fn hold_reason(&self) -> Option<String> {
         if self.in_force.is_some() {
             return None;
         }
         let cause = match self.reader.content() {
+            Ok(content) if content.is_blank() => return None,
             Ok(content) => content.shortfall(),
             Err(error) => first_of(&error.messages()),
         };

@@ -51,7 +51,7 @@ use weave_state_files::data_dir::DataFile;
 
 use self::cluster::Objects;
 use self::content::FolderPolicies;
-pub use self::folder::Folder;
+pub use self::folder::{Folder, FolderContent};
 pub use self::mesh::MeshPolicies;
 pub(crate) use self::mesh::{Interim, Joined};
 pub use self::peers::PeerPolicies;

@@ -1,7 +1,7 @@
-//! Holds new containers on a node that has no source of policies while its peers enforce some.
+//! Holds new containers on a node that has no policies while its peers enforce some.
 //!
 //! Each node enforces the policies only for its own containers. So these would be unprotected on a node that
-//! has joined without `--policy-dir`.
+//! has joined without `--policy-dir`, or whose directory is still empty.
 
 use std::time::Duration;
 
@@ -19,6 +19,7 @@ use weave_settings::resolve::Resolved;
 use weave_settings::table::POLICY_DIR;
 
 use super::content::FolderPolicies;
+use super::folder::FolderContent;
 
 /// The time between two checks while a new node waits for the listings that its neighbours have announced.
 const LISTINGS_INTERVAL: Duration = Duration::from_millis(50);
@@ -28,6 +29,8 @@ const MAX_NAMED: usize = 5;
 /// The task that compares this node with its peers.
 pub struct PeerPolicies {
     pub settings: watch::Receiver<Resolved>,
+    /// `None` without `--policy-dir`.
+    pub folder: Option<FolderContent>,
     pub event_loop: EventLoopHandle,
     pub label_changes: watch::Receiver<()>,
     pub node: NodeNetwork,
@@ -42,6 +45,7 @@ impl PeerPolicies {
     pub async fn run(mut self) -> Result<()> {
         let mut bridge = self.node.watch_bridge();
         let empty_hash = FolderPolicies::default().hash();
+        let mut folder = self.folder.take().map_or_else(|| watch::channel(None).1, |content| content.0);
         loop {
             // The address comes first, because the announcements of listings have arrived before it.
             let has_address =
@@ -52,9 +56,12 @@ impl PeerPolicies {
 
             let enforcing = peers.into_iter().filter(|(_, hash)| *hash != empty_hash).map(|(peer, _)| peer);
             let settings = self.settings.borrow_and_update().settings.clone();
-            let reason = hold_reason(&settings, enforcing.collect());
+            let has_chosen = folder.borrow_and_update().is_some()
+                || settings.has_mesh_policies
+                || settings.policies.no_policies;
+            let reason = if has_chosen { None } else { hold_reason(&settings, enforcing.collect()) };
             self.notes.set(ProblemKind::MissingPolicyDir, reason);
-            if has_address && (!awaits_listings || has_chosen_policies(&settings)) {
+            if has_address && (!awaits_listings || has_chosen) {
                 self.is_compared.send_replace(true);
             }
 
@@ -62,6 +69,7 @@ impl PeerPolicies {
             tokio::select! {
                 changed = self.label_changes.changed() => changed?,
                 Ok(()) = self.settings.changed() => {}
+                Ok(()) = folder.changed() => {}
                 Ok(()) = bridge.changed(), if !is_compared => {}
                 () = sleep(LISTINGS_INTERVAL), if has_address && !is_compared => {}
             }
@@ -69,20 +77,18 @@ impl PeerPolicies {
     }
 }
 
-/// Returns whether the node has a source of policies, or the operator has switched them off there.
-const fn has_chosen_policies(settings: &Settings) -> bool {
-    settings.network.policy_dir.is_some() || settings.has_mesh_policies || settings.policies.no_policies
-}
-
 /// Returns why new containers must wait. `enforcing` are the peers that have policies.
 fn hold_reason(settings: &Settings, enforcing: Vec<Nickname>) -> Option<String> {
-    if enforcing.is_empty() || has_chosen_policies(settings) {
+    if enforcing.is_empty() {
         return None;
     }
+    let remedy = match &settings.network.policy_dir {
+        Some(folder) => format!("copy them to {}", folder.display()),
+        None => POLICY_DIR.advice("DIR", settings.is_locked),
+    };
     Some(format!(
-        "no container can start, because this node lacks the network policies of {}: to enforce them here, {}; to run \
+        "no container can start, because this node lacks the network policies of {}: to enforce them here, {remedy}; to run \
          without them, start the agent with --no-policies (or WEAVE_NO_POLICIES=true)",
-        abridged(enforcing, MAX_NAMED),
-        POLICY_DIR.advice("DIR", settings.is_locked)
+        abridged(enforcing, MAX_NAMED)
     ))
 }

@@ -48,9 +48,10 @@ impl Wiring {
 
     /// Starts the task that holds new containers if only the peers have policies. The result becomes true when
     /// the task has decided that for the first time.
-    pub(super) fn spawn_peer_policies(&mut self) -> watch::Receiver<bool> {
+    pub(super) fn spawn_peer_policies(&mut self, folder: Option<&Folder>) -> watch::Receiver<bool> {
         let (is_compared, receiver) = watch::channel(false);
         let task = PeerPolicies {
+            folder: folder.map(Folder::watch_content),
             settings: self.settings.clone(),
             event_loop: self.event_loop.clone(),
             label_changes: self.label_changes.clone(),

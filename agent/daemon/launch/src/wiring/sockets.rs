@@ -106,7 +106,7 @@ impl Wiring {
         let (identity_updates, identity_requests) =
             ContainerUpdates::new("the agent cannot list its containers");
         node.identity_updates = Some(identity_updates);
-        node.is_compared = self.spawn_peer_policies();
+        node.is_compared = self.spawn_peer_policies(policy_sources.folder.as_ref());
 
         let (policy_updates, policy_requests) = if settings.has_container_policies() {
             let (updates, requests) = ContainerUpdates::new("the network policies are not in force yet");

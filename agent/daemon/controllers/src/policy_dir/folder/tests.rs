@@ -187,6 +187,8 @@ fn containers_wait_until_the_first_reading_is_whole() {
         assert!(reason.contains(cause), "{reason}");
     };
     assert_held(&mut lab, "policies does not exist");
+    fs::create_dir(&lab.folder.path).unwrap();
+    assert_eq!((&*lab.after(6), lab.folder.hold_reason()), ("", None));
     lab.write("all.yaml", "");
     assert_held(&mut lab, "policies has no policy");
     lab.write("all.yaml", &policy("a").replace("podSelector", "podSelecter"));
