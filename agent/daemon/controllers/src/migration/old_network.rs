@@ -140,7 +140,7 @@ fn loosen_all(old: OldNetwork, proc_sys: &Path) -> Option<String> {
             && error.kind() != io::ErrorKind::NotFound
         {
             return Some(format!(
-                "pods may not reach those of {old}: cannot set rp_filter of {device} to 2: {error}"
+                "pods may not reach those of {old}: cannot set rp_filter and src_valid_mark of {device}: {error}"
             ));
         }
     }
@@ -149,11 +149,17 @@ fn loosen_all(old: OldNetwork, proc_sys: &Path) -> Option<String> {
 
 /// Changes a device's reverse path filter from strict to loose. A filter that is off stays so.
 fn loosen(proc_sys: &Path, device: &str) -> io::Result<()> {
-    let file = |device| proc_sys.join("net/ipv4/conf").join(device).join("rp_filter");
+    let file = |device, name| proc_sys.join("net/ipv4/conf").join(device).join(name);
     // The kernel uses the higher value.
-    let effective = read_number(&file(device))?.max(read_number(&file("all"))?);
+    let effective = read_number(&file(device, "rp_filter"))?.max(read_number(&file("all", "rp_filter"))?);
     if effective == STRICT_FILTER {
-        fs::write(file(device), LOOSE_FILTER.to_string())?;
+        fs::write(file(device, "rp_filter"), LOOSE_FILTER.to_string())?;
+    }
+    // A loose filter still looks up the route back. Without the packet's mark, it would meet the routing rules
+    // that discard packets while the nftables tables are missing.
+    let uses_mark = file(device, "src_valid_mark");
+    if read_number(&uses_mark)? == 0 {
+        fs::write(uses_mark, "1")?;
     }
     Ok(())
 }
