@@ -90,7 +90,7 @@ fn summary_of_a_starting_agent() {
         Service: router
        Protocol: weave 1..1
            Name: 7a:3f:00:00:00:01(node1)
-     Encryption: auto (no path is encrypted; one across the internet would be)
+     Encryption: disabled (packets of pods travel unencrypted)
    ControlTrust: public secret (anybody who reaches the port can join)
   PeerDiscovery: disabled
         Targets: 0
