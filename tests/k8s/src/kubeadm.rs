@@ -81,6 +81,19 @@ pub struct KubeadmCluster {
 impl KubeadmCluster {
     /// `networking` is that part of kubeadm's configuration, such as `{podSubnet: 10.244.0.0/16}`.
     pub fn start(lab: &Lab, workers: &[&str], release: &str, networking: &str) -> Result<Self> {
+        let control = lab.host("control")?;
+        let workers = workers.iter().map(|name| lab.host(name)).collect::<Result<_>>()?;
+        Self::start_on(lab, &control, workers, release, networking)
+    }
+
+    /// Like [`Self::start`], for hosts that the test has placed in its own networks.
+    pub fn start_on(
+        lab: &Lab,
+        control: &Arc<Host>,
+        workers: Vec<Arc<Host>>,
+        release: &str,
+        networking: &str,
+    ) -> Result<Self> {
         let folder = lab.scratch().join("kubeadm");
         fs::create_dir_all(&folder)?;
         let mut recipe = command::words(in_repository("tests/k8s/kubeadm-files.sh"), [&folder]);
@@ -94,10 +107,9 @@ impl KubeadmCluster {
             image::tools(lab)?,
             weave_netns::containerd::image(lab)?,
         ];
-        let control = lab.host("control")?;
-        let mut machines = vec![Machine::start(Arc::clone(&control), &images, None, networking)?];
-        for name in workers {
-            machines.push(Machine::start(lab.host(name)?, &images[1..], Some(&control), networking)?);
+        let mut machines = vec![Machine::start(Arc::clone(control), &images, None, networking)?];
+        for worker in workers {
+            machines.push(Machine::start(worker, &images[1..], Some(control), networking)?);
         }
         let kubeconfig = folder.join("admin.kubeconfig");
         fs::copy(machines[0].userland.machine_path("/etc/kubernetes/admin.conf")?, &kubeconfig)?;

@@ -11,11 +11,14 @@ use weave_k8s::kubeadm::KubeadmCluster;
 use weave_k8s::node::pod_namespace;
 use weave_k8s::programs::in_repository;
 use weave_k8s::wait::{eventually, timeout_option};
+use weave_netns::capture::Capture;
 use weave_netns::exits::{PARTNER, wait_source};
+use weave_netns::host::UPLINK;
 use weave_netns::ns::Netns;
 use weave_netns::probe::{self, Flow, Server};
 use weave_netns::program::Version;
 use weave_netns::prometheus::Prometheus;
+use weave_netns::site::public_node;
 use weave_netns::wait::{deadline, ensure_at_most, pause};
 use weave_netns::{Host, Lab, run_in_lab};
 
@@ -106,6 +109,43 @@ fn long_agent_that_fails_after_its_trial_takes_one_node() {
         let cluster = KubeadmCluster::start(lab, &["node1", "node2"], Version::Released.number(), "{}")?;
         check_late_failure(&cluster).with_context(|| cluster.diagnosis())
     });
+}
+
+#[test]
+#[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
+fn long_timed_default_chart_keeps_paths_across_the_internet() {
+    run_in_lab(|lab| {
+        let (control, workers) = (lab.host("control")?, vec![lab.host("near")?, public_node(lab, "far")?]);
+        let cluster = KubeadmCluster::start_on(lab, &control, workers, Version::Released.number(), "{}")?;
+        check_default_chart(&cluster).with_context(|| cluster.diagnosis())
+    });
+}
+
+fn check_default_chart(cluster: &KubeadmCluster) -> Result<()> {
+    let chart = cluster.release_chart.display().to_string();
+    helm(cluster, &["install", "weave-net", &chart, "--set", "image.pullPolicy=Never"])?;
+    wait_for_rollout(cluster)?;
+    let (client, _) = create_pod(cluster, 1)?;
+    let (server_namespace, server) = create_pod(cluster, 2)?;
+    let _server = Server::start(&server_namespace, "server", probe::PORT)?;
+    let stream = eventually("the pods connect", || Flow::tcp(&client, server, PING_INTERVAL))?;
+
+    // The pods keep the MTU of VXLAN, while their path moves into the encrypted tunnel.
+    upgrade(cluster, "podAnnotations.step=first")?;
+    wait_for_rollout(cluster)?;
+    stream.wait_echoes(10)?;
+    let unencrypted = Capture::start(&*cluster.machines[2].host.ns()?, UPLINK, "udp port 6784")?;
+
+    let pings = Flow::udp(&client, server, PING_INTERVAL)?;
+    pings.wait_echoes(100)?;
+    upgrade(cluster, "podAnnotations.step=second")?;
+    wait_for_rollout(cluster)?;
+    ensure_at_most(MAX_HANDOVER_GAP, "the rollout's longest pause", pings.finish()?.longest_gap)?;
+    stream.wait_echoes(10)?;
+    stream.finish()?;
+    let seen = unencrypted.finish()?;
+    ensure!(seen.is_empty(), "unencrypted packets: {seen:?}");
+    Ok(())
 }
 
 fn check_late_failure(cluster: &KubeadmCluster) -> Result<()> {
