@@ -119,8 +119,8 @@ tests:
   - name: a large mesh counts the peers that have no series
     interval: 1m
     input_series:
-      - series: weave_encryption_enabled{job="weave", instance="node1"}
-        values: 0x40
+      - series: weave_encryption_required_paths{job="weave", instance="node1", method="sleeve"}
+        values: 30x40
       - series: weave_peer_reachable{job="weave", instance="node1", nickname="a", method="none"}
         values: 1x40
       - series: weave_paths{job="weave", instance="node1", method="none"}
@@ -147,7 +147,7 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, job: weave, instance: node1}
             exp_annotations:
-              summary: node1 reaches 502 other nodes only by a slow path.
+              summary: node1 reaches 472 other nodes only by a slow path.
               description: >-
                 Run `weave status connections` on node1. It says why the faster methods fail. A firewall may block UDP 6784
                 or 6785.
