@@ -162,7 +162,11 @@ fn exit_forwards_only_to_the_destinations_of_its_routes() {
         node.sysctl("net.ipv4.conf.all.rp_filter", "2")?;
         a.route(&format!("add {LAN} --via hub1"))?;
         wait_source(pod.ns(), PRINTER, Lan::NODE)?;
-        probe::ask_tcp(pod.ns(), (Lan::NODE, PORT).into())?;
+        // The route does not open the exit node's own programs.
+        let own_program = Probe::tcp(pod.ns(), (Lan::NODE, PORT).into());
+        own_program.ensure_blocked()?;
+        hub1.weave(&["expose"])?;
+        own_program.reply()?;
         node.ip(&format!("route add default via {GATEWAY}"))?;
 
         a.route("add default --via hub1,hub2 --from billing --except 203.0.113.0/24")?;

@@ -86,10 +86,10 @@ fn settings_that_change_node_by_node_break_no_connection() {
         // The password stays the cluster secret, without which the others refuse a node.
         let secret = PASSWORD.trim_start_matches("--password=");
         let updates: [(&[&str], &str); 4] = [
-            (&[], "fastdp"),
+            (&["--encrypt=auto"], "fastdp"),
             (&["--encrypt"], "sleeve"),
             (&["--encrypt", "--trusted-subnets=172.30.0.0/24", "--mtu=1300"], "fastdp"),
-            (&["--methods=sleeve,quic", "--conn-limit=1"], "sleeve"),
+            (&["--encrypt=auto", "--methods=sleeve,quic", "--conn-limit=1"], "sleeve"),
         ];
         for (flags, method) in updates {
             for host in &hosts {

@@ -264,7 +264,8 @@ fn pods_reach_only_published_ports_on_bridges_of_docker(family: Family) {
 in_both_families!(packets_pass_through_a_node_whose_forward_chain_drops);
 fn packets_pass_through_a_node_whose_forward_chain_drops(family: Family) {
     family.run_in_lab(|lab| {
-        let pair = Pair::from_hosts(lab.mesh_with(&["a", "b"], |options| options.flag(PASSWORD))?)?;
+        let flags = [PASSWORD, "--no-gateway=false"];
+        let pair = Pair::from_hosts(lab.mesh_with(&["a", "b"], |options| options.flags(&flags))?)?;
         let (node, desk) = (pair.hosts[0].ns()?, Neighbour::new(&pair.hosts[0], family, 1)?);
         let iptables = if family == Family::Ipv4 { "iptables" } else { "ip6tables" };
         node.run(&format!("{iptables} -P FORWARD DROP"))?;

@@ -7,6 +7,8 @@ use serde_json::Value;
 use weave_netns::program::Version;
 use weave_netns::{AgentOptions, Host, eventually, probe, run_in_lab};
 
+use crate::missing_policies::write_policy;
+
 /// Starts the agent, or starts it again, with only these flags.
 fn start(host: &Host, flags: &[&str]) -> Result<()> {
     if host.is_running()? {
@@ -192,10 +194,10 @@ fn nodes_that_differ_are_named_on_both_sides() {
         let (a, b, c) = (lab.host("a")?, lab.host("b")?, lab.host("c")?);
         start(&a, &[])?;
         for host in [&b, &c] {
-            start(host, &["--token", &a.token()?])?;
+            start(host, &["--token", &a.token()?, "--no-policies"])?;
         }
-        let folder = a.create_policy_dir()?.display().to_string();
-        start(&a, &["--encrypt", "--multicast", "--dns-domain=shop.internal", "--policy-dir", &folder])?;
+        let policy_dir = write_policy(&a)?;
+        start(&a, &["--encrypt", "--multicast", "--dns-domain=shop.internal", &policy_dir])?;
 
         let pair = "packets between b and c can travel unencrypted";
         wait_advice(
@@ -215,7 +217,7 @@ fn nodes_that_differ_are_named_on_both_sides() {
                 "another DNS domain: this peer has shop.internal, b has weave.local, c has weave.local;",
             )?,
             wait_advice(&b, "this peer has it off, a has it on;")?,
-            vec![format!("--policy-dir={folder}")],
+            vec![policy_dir],
         ];
         ensure!(a.weave(&["status"])?.contains("travel encrypted, but not those between b and c)"));
         crate::ui::open(&a)?.wait_text("#trouble", &["between b and c can travel unencrypted"])?;

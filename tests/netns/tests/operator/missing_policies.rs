@@ -10,7 +10,7 @@ const CLOSED: &str =
     "{kind: NetworkPolicy, metadata: {name: closed, namespace: lab}, spec: {podSelector: {}}}";
 
 /// Writes the policy into the node's directory. Returns the option for that directory.
-fn write_policy(host: &Host) -> Result<String> {
+pub(crate) fn write_policy(host: &Host) -> Result<String> {
     let folder = host.folder().join("policies");
     fs::create_dir_all(&folder)?;
     fs::write(folder.join("closed.yaml"), CLOSED)?;

@@ -7,6 +7,8 @@ use weave_netns::disk::Disk;
 use weave_netns::wait::ensure_at_most;
 use weave_netns::{AgentOptions, Host, eventually, probe, run_in_lab};
 
+use crate::missing_policies::write_policy;
+
 /// An unused address of the underlay. Connections to it time out.
 const UNUSED: &str = "172.30.0.250";
 
@@ -125,12 +127,12 @@ fn status_names_damaged_files_and_reset_removes_all_files() {
     ];
     run_in_lab(|lab| {
         let host = lab.host("one")?;
-        let policies = host.create_policy_dir()?;
+        let policy_dir = write_policy(&host)?;
         std::fs::create_dir_all(host.data_dir())?;
         for name in FILES {
             std::fs::write(host.data_dir().join(name), "damaged")?;
         }
-        host.launch(&AgentOptions::founder(1, &[]).flag(&format!("--policy-dir={}", policies.display())))?;
+        host.launch(&AgentOptions::founder(1, &[]).flag(&policy_dir))?;
         host.wait_ready()?;
         FILES.iter().try_for_each(|name| wait_status(&host, name))?;
         eventually("the damaged files are replaced", || {
@@ -157,7 +159,8 @@ fn reset_of_a_stopped_node_says_how_to_free_its_addresses() {
         let output = hosts[1].reset()?;
         let advice =
             output.split('`').find_map(|part| part.strip_prefix("weave ")).context(output.clone())?;
-        eventually("the advice works", || hosts[0].weave(&Vec::from_iter(advice.split(' '))))?;
+        let confirmed = Vec::from_iter(advice.split(' ').chain(["--yes"]));
+        eventually("the advice works", || hosts[0].weave(&confirmed))?;
         eventually("one peer owns all addresses", || {
             let owners = hosts[0].weave(&["status", "ipam"])?;
             ensure!(owners.contains("100.0%"), "{owners}");
