@@ -102,7 +102,7 @@ fn check_plain_manifest_is_refused(cluster: &Cluster) -> Result<()> {
     })?;
     let agents = cluster.agents()?;
     let old = agents.iter().filter(|pod| pod["spec"]["initContainers"].is_null()).count();
-    ensure!(old == NODES.len() - 1, "{old} pods of Weave Net are left");
+    ensure!(old == NODES.len(), "{old} pods of Weave Net are left");
     for pod in cluster.kubectl().list(&["pods", "-l", "app=web"])? {
         let node = cluster.node(pod["spec"]["nodeName"].as_str().context("no node")?)?;
         let address = pod["status"]["podIP"].as_str().context("no address")?;
