@@ -71,7 +71,7 @@ fn check_routes(lab: &Lab, cluster: &Cluster) -> Result<()> {
         cluster.weave("node1", &["route", "add", "default", "--via=edge-1"]).err().context("no refusal")?;
     ensure!(format!("{refusal:#}").contains("set the chart's value `routes`"), "{refusal:#}");
 
-    helm.run(&release)?;
+    helm.run(&[&release[..], &["--set-json", "routes=[]"]].concat())?;
     wait_source(&api, "node1")?;
     let config_map = example("apiVersion:")?;
     kubectl.apply(&config_map.replace("edge-1, edge-2", "edge-2"))?;
