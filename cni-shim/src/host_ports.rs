@@ -1,4 +1,4 @@
-//! Has the agent map ports of the node to a pod. The runtime passes them to the shim only if the network has no
+//! Has the agent map ports of the node to a pod. A CNI runtime passes them to the shim only if the network has no
 //! plugin `portmap`.
 
 use weave_proto::local::cni::{Call, CniError, HostPorts, MapPorts};

@@ -6,8 +6,8 @@
 //! | subcommand | effect |
 //! |---|---|
 //! | `create` | checks the settings of a new network |
-//! | `setup NETNS` | the CNI verb ADD, then the published ports: by the standard plugin `portmap` if the host has it, or else by the agent |
-//! | `teardown NETNS` | `portmap` removes its ports, then the CNI verb DEL |
+//! | `setup NETNS` | the CNI verb ADD, with the published ports as host ports |
+//! | `teardown NETNS` | the CNI verb DEL |
 //! | `info` | prints the version |
 
 mod network;
@@ -152,30 +152,22 @@ fn setup(container: &Container, netns: String) -> Result<StatusBlock, CniError> 
 
     let conf = Conf {
         ips: static_ips.clone().unwrap_or_default(),
-        host_ports: ports::for_agent(container.port_mappings(), &environment),
+        host_ports: ports::for_agent(container.port_mappings()),
         ..container.network.to_conf()?
     };
     let result = verbs::add(&environment, &conf, None)?;
-    let prev_result = result.to_json(conf.version);
-    if let Err(error) = ports::publish(container.port_mappings(), &environment, &prev_result) {
-        // netavark calls no teardown after a failed setup.
-        if let Err(teardown_error) = teardown(container, environment.netns) {
-            warn(format_args!("cannot undo all of the failed setup: {teardown_error}"));
-        }
-        return Err(error);
-    }
     let interface = &container.network_options.interface_name;
     Ok(StatusBlock::new(interface, &container.network, result))
 }
 
-/// Removes the published ports and the attachment. An error of one step does not prevent the other. If both
-/// fail, the error is that of the attachment.
+/// Removes the attachment with its published ports.
 fn teardown(container: &Container, netns: String) -> Result<(), CniError> {
     let environment = environment(container, Verb::Del, netns);
-    let unpublished = ports::unpublish(container.port_mappings(), &environment);
-    let detached =
-        container.network.to_conf().and_then(|conf| verbs::del_without_delegate(&environment, &conf));
-    verbs::first_error(detached, unpublished)
+    // `portmap` also fails on a host without iptables, where it cannot have any rules.
+    if let Err(error) = ports::remove_portmap_rules(container.port_mappings(), &environment) {
+        warn(format_args!("cannot look for rules of portmap: {error}"));
+    }
+    verbs::del_without_delegate(&environment, &container.network.to_conf()?)
 }
 
 /// Returns the variables that a CNI runtime would set for this container.

@@ -59,7 +59,7 @@ pub(crate) fn check_version(verb: Verb, version: Version) -> Result<(), CniError
 }
 
 /// Combines the results of two steps. The runtime takes only one error, so a second one becomes a warning.
-pub(crate) fn first_error(first: Result<(), CniError>, second: Result<(), CniError>) -> Result<(), CniError> {
+fn first_error(first: Result<(), CniError>, second: Result<(), CniError>) -> Result<(), CniError> {
     if first.is_err()
         && let Err(error) = &second
     {

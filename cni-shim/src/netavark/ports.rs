@@ -1,9 +1,8 @@
-//! Publishes the ports of a podman container with the standard CNI plugin `portmap`. On a host without it, the
-//! agent maps them.
+//! Converts the published ports of a podman container to host ports, which the agent maps.
 
-use serde::{Deserialize, Serialize};
-use serde_json::Value;
-use weave_proto::local::cni::{self, CniError, ErrorCode};
+use serde::Deserialize;
+use serde_json::json;
+use weave_proto::local::cni::{self, CniError};
 
 use super::{CNI_VERSION, NETWORK};
 use crate::conf::PortRequest;
@@ -22,66 +21,9 @@ pub(super) struct PortMapping {
     range: u16,
 }
 
-/// The network configuration for `portmap`.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-struct PortmapConf<'a> {
-    cni_version: &'static str,
-    name: String,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    prev_result: Option<&'a Value>,
-    runtime_config: RuntimeConfig<'a>,
-    /// Whether `portmap` masquerades connections from localhost and from the container itself. They could not
-    /// use the published port otherwise.
-    snat: bool,
-    #[serde(rename = "type")]
-    plugin: &'static str,
-}
-
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-struct RuntimeConfig<'a> {
-    port_mappings: Vec<CniPortMapping<'a>>,
-}
-
-/// One published port, in the form of the CNI capability `portMappings`.
-#[derive(Debug, Serialize)]
-#[serde(rename_all = "camelCase")]
-pub(super) struct CniPortMapping<'a> {
-    container_port: u16,
-    #[serde(rename = "hostIP")]
-    host_ip: &'a str,
-    host_port: u16,
-    protocol: &'a str,
-}
-
-impl PortMapping {
-    /// Returns one mapping per protocol and port. A range that would exceed port 65535 ends there.
-    pub(super) fn to_cni(&self) -> Vec<CniPortMapping<'_>> {
-        let mut mappings = Vec::new();
-        let port_pairs = (self.host_port..=u16::MAX).zip(self.container_port..=u16::MAX);
-        for (host_port, container_port) in port_pairs.take(self.range.max(1).into()) {
-            for protocol in self.protocol.split(',') {
-                mappings.push(CniPortMapping { container_port, host_ip: &self.host_ip, host_port, protocol });
-            }
-        }
-        mappings
-    }
-}
-
-fn has_portmap(environment: &Environment) -> bool {
-    Delegate::find("portmap", environment, &[]).is_ok()
-}
-
-/// Returns the ports that the agent must map: none if the host has `portmap`.
-pub(super) fn for_agent(
-    mappings: &[PortMapping],
-    environment: &Environment,
-) -> Result<Vec<cni::PortMapping>, CniError> {
+/// Returns the ports that the agent must map.
+pub(super) fn for_agent(mappings: &[PortMapping]) -> Result<Vec<cni::PortMapping>, CniError> {
     let mut checked = Vec::new();
-    if has_portmap(environment) {
-        return Ok(checked);
-    }
     for mapping in mappings {
         for protocol in mapping.protocol.split(',') {
             let request = PortRequest {
@@ -97,43 +39,26 @@ pub(super) fn for_agent(
     Ok(checked)
 }
 
-/// Publishes the ports. `portmap` finds the container's addresses in `prev_result`, the result of ADD.
-pub(super) fn publish(
+/// Removes the rules with which the CNI plugin `portmap` has published the ports of a container that started
+/// under weave 0.6.0. They would lead these ports to the next container with its address.
+pub(super) fn remove_portmap_rules(
     mappings: &[PortMapping],
     environment: &Environment,
-    prev_result: &Value,
 ) -> Result<(), CniError> {
-    call_portmap(Verb::Add, mappings, environment, Some(prev_result))
-}
-
-/// Removes the published ports.
-pub(super) fn unpublish(mappings: &[PortMapping], environment: &Environment) -> Result<(), CniError> {
-    call_portmap(Verb::Del, mappings, environment, None)
-}
-
-/// Does nothing without ports, or without `portmap`.
-fn call_portmap(
-    verb: Verb,
-    mappings: &[PortMapping],
-    environment: &Environment,
-    prev_result: Option<&Value>,
-) -> Result<(), CniError> {
-    let port_mappings: Vec<_> = mappings.iter().flat_map(PortMapping::to_cni).collect();
-    if port_mappings.is_empty() || !has_portmap(environment) {
-        return Ok(());
+    // `portmap` does nothing without a mapping, but finds its rules by the container and the network's name.
+    let Some(first) = mappings.first() else { return Ok(()) };
+    let protocol = first.protocol.split(',').next();
+    let mapping =
+        json!({"hostPort": first.host_port, "containerPort": first.container_port, "protocol": protocol});
+    let conf = json!({
+        "cniVersion": CNI_VERSION,
+        "name": format!("{NETWORK}-{}", environment.key.interface),
+        "type": "portmap",
+        "runtimeConfig": {"portMappings": [mapping]},
+    });
+    let input = conf.to_string();
+    match Delegate::find("portmap", environment, input.as_bytes()) {
+        Ok(portmap) => portmap.forward(Verb::Del),
+        Err(_not_installed) => Ok(()),
     }
-
-    let conf = PortmapConf {
-        cni_version: CNI_VERSION,
-        // `portmap` has one chain per container and name. So each network of a container needs its own name.
-        name: format!("{NETWORK}-{}", environment.key.interface),
-        prev_result,
-        runtime_config: RuntimeConfig { port_mappings },
-        snat: true,
-        plugin: "portmap",
-    };
-    let input = serde_json::to_vec(&conf).map_err(|error| {
-        CniError::new(ErrorCode::Internal, format!("cannot encode the configuration of portmap: {error}"))
-    })?;
-    Delegate::find("portmap", environment, &input)?.forward(verb)
 }

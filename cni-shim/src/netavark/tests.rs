@@ -5,21 +5,13 @@ use super::status::search_domains;
 use super::*;
 
 #[test]
-fn range_of_ports_has_one_mapping_per_port_and_protocol() {
+fn range_of_ports_has_one_mapping_per_protocol() {
     let mapping = json!({
-        "container_port": 80, "host_port": 65534, "host_ip": "127.0.0.1", "protocol": "tcp,udp", "range": 3,
+        "container_port": 80, "host_port": 8080, "host_ip": "127.0.0.1", "protocol": "tcp,udp", "range": 3,
     });
-    let mappings = json!(PortMapping::deserialize(mapping).unwrap().to_cni());
-    let summary: Vec<_> = mappings
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|one| {
-            format!("{} {} {} {}", one["hostIP"], one["hostPort"], one["containerPort"], one["protocol"])
-        })
-        .collect();
-    let expected = ["65534 80 \"tcp\"", "65534 80 \"udp\"", "65535 81 \"tcp\"", "65535 81 \"udp\""];
-    assert_eq!(summary, expected.map(|one| format!("\"127.0.0.1\" {one}")));
+    let mappings = ports::for_agent(&[PortMapping::deserialize(mapping).unwrap()]).unwrap();
+    let texts = Vec::from_iter(mappings.iter().map(ToString::to_string));
+    assert_eq!(texts, ["127.0.0.1:8080-8082->80-82/tcp", "127.0.0.1:8080-8082->80-82/udp"]);
 }
 
 #[test]

@@ -1,5 +1,6 @@
 //! Host ports: ports of the node that lead to a pod.
 
+use std::fmt;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
@@ -25,7 +26,8 @@ pub struct HostPorts {
 }
 
 /// Consecutive ports of the node, and those of the pod to which they lead.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct PortMapping {
     /// The protocol.
     pub protocol: PortProtocol,
@@ -46,8 +48,25 @@ impl PortMapping {
     }
 }
 
+/// The notation of `docker ps`, such as `127.0.0.1:8080->80/tcp`. A mapping at all addresses has no address.
+impl fmt::Display for PortMapping {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.host_address {
+            Some(IpAddr::V4(address)) => write!(f, "{address}:")?,
+            Some(IpAddr::V6(address)) => write!(f, "[{address}]:")?,
+            None => {}
+        }
+        let range = |first: u16| match self.count {
+            0 | 1 => first.to_string(),
+            count => format!("{first}-{}", first.saturating_add(count - 1)),
+        };
+        write!(f, "{}->{}/{}", range(self.host_port), range(self.container_port), self.protocol.name())
+    }
+}
+
 /// A protocol that has ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 #[expect(missing_docs, reason = "the names explain the variants")]
 pub enum PortProtocol {
