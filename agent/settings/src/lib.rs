@@ -51,6 +51,7 @@ use std::collections::BTreeSet;
 use std::num::NonZeroU32;
 
 use clap::Args;
+use weave_node::spec::KeptClients;
 use weave_proto::Names;
 
 pub use conflict::{Admission, Conflict};
@@ -143,9 +144,14 @@ impl Settings {
         identity.secret_file.is_some() || identity.open_to_anyone || self.tunnels.password().is_some()
     }
 
-    /// Returns whether connections from outside to pods of this node keep the client's address.
-    pub fn keeps_client_addresses(&self) -> bool {
-        self.node.no_masq_local.unwrap_or(self.kubernetes.kubernetes)
+    /// Returns the clients outside the overlay whose address a pod of this node sees.
+    pub const fn kept_clients(&self) -> KeptClients {
+        match self.node.no_masq_local {
+            Some(true) => KeptClients::All,
+            Some(false) => KeptClients::Nobody,
+            None if self.kubernetes.kubernetes => KeptClients::All,
+            None => KeptClients::OfPublishedPorts,
+        }
     }
 
     /// Returns how many multicast packets each pod may send per second. `None` if multicast is off.

@@ -11,7 +11,8 @@ use crate::values::{Accelerate, Networks, forward_accept, parse_lenient_switch, 
 pub struct NodeSettings {
     /// Preserve the source IP of external connections to pods of this node
     ///
-    /// Services with externalTrafficPolicy: Local need it. With --kubernetes it is on by default.
+    /// Services with externalTrafficPolicy: Local need it. With --kubernetes it is on by default. Elsewhere, the
+    /// default preserves it only for published ports.
     #[arg(long, value_name = "SWITCH", env = "NO_MASQ_LOCAL", num_args = 0..=1, require_equals = true,
           default_missing_value = "true", value_parser = parse_lenient_switch)]
     pub(crate) no_masq_local: Option<bool>,

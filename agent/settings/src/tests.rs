@@ -56,7 +56,7 @@ fn every_flag_sets_its_setting() {
     assert_eq!(settings.network.range.to_string(), "10.128.0.0/16");
     assert_eq!(settings.ipam.init, IpallocInit::Consensus(NonZeroU16::new(3)));
     assert_eq!(settings.network.mtu, Mtu(NonZeroU16::new(1400)));
-    assert!(settings.keeps_client_addresses());
+    assert_eq!(settings.kept_clients(), KeptClients::All);
     assert_eq!(settings.node.forward_accept, ForwardAccept::Never);
     assert_eq!(settings.http.http_addr, ListenAddress::Off);
     assert_eq!(settings.log, LogSettings { level: LogLevel::Warning, format: LogFormat::Json });
@@ -144,10 +144,11 @@ fn contradictory_tunnel_settings_are_refused_with_the_remedy() {
 
 #[test]
 fn kubernetes_keeps_client_addresses_by_default() {
-    assert!(!parse(&[]).unwrap().keeps_client_addresses());
-    assert!(parse(&["--kubernetes"]).unwrap().keeps_client_addresses());
-    assert!(!parse(&["--kubernetes", "--no-masq-local=0"]).unwrap().keeps_client_addresses());
-    assert!(parse(&["--no-masq-local", "10.0.0.2"]).unwrap().keeps_client_addresses());
+    let kept = |arguments: &[&str]| parse(arguments).unwrap().kept_clients();
+    assert_eq!(kept(&[]), KeptClients::OfPublishedPorts);
+    assert_eq!(kept(&["--kubernetes"]), KeptClients::All);
+    assert_eq!(kept(&["--kubernetes", "--no-masq-local=0"]), KeptClients::Nobody);
+    assert_eq!(kept(&["--no-masq-local", "10.0.0.2"]), KeptClients::All);
 }
 
 #[test]

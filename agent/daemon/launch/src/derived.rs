@@ -162,7 +162,7 @@ pub(super) fn host_options(settings: &Settings, tcp_port: Option<u16>) -> HostOp
         no_masquerade: settings.node.no_masquerade.clone().unwrap_or_default().0,
         masqueraded_peers: BTreeSet::new(),
         source_ports: if settings.node.masquerade_random { SourcePorts::Random } else { SourcePorts::Keep },
-        keep_client_addresses: settings.keeps_client_addresses(),
+        kept_clients: settings.kept_clients(),
         is_gateway: settings.is_gateway(),
         gateway_clients: settings.gateway_clients().to_vec(),
         peer_extra_addresses: BTreeSet::new(),

@@ -72,6 +72,17 @@ pub struct PeerSpec {
     pub mtu: Option<u32>,
 }
 
+/// The clients outside the overlay whose address a pod of this node sees. The others get the node's address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum KeptClients {
+    /// All of them (`NO_MASQ_LOCAL` of Weave Net).
+    All,
+    /// Those of published ports, but not those that route to the pod's own address.
+    OfPublishedPorts,
+    /// None of them.
+    Nobody,
+}
+
 /// The operator's settings for the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HostOptions {
@@ -82,9 +93,8 @@ pub struct HostOptions {
     /// The underlay addresses of peers in the networks of `no_masquerade`. They still see the node's address,
     /// because they would drop a pod's.
     pub masqueraded_peers: BTreeSet<IpAddr>,
-    /// Whether clients outside the overlay keep their address when they connect to a pod of this node (`NO_MASQ_LOCAL`
-    /// of Weave Net). Otherwise they get the node's address.
-    pub keep_client_addresses: bool,
+    /// Which clients outside the overlay keep their address when they connect to a pod of this node.
+    pub kept_clients: KeptClients,
     /// How masquerading chooses the source ports of pods' connections to other networks.
     pub source_ports: SourcePorts,
     /// Whether other hosts may route packets into the mesh's range through this node.
@@ -174,7 +184,7 @@ impl Default for HostOptions {
             names: &USUAL,
             no_masquerade: Vec::new(),
             masqueraded_peers: BTreeSet::new(),
-            keep_client_addresses: true,
+            kept_clients: KeptClients::All,
             source_ports: SourcePorts::Keep,
             is_gateway: true,
             gateway_clients: Vec::new(),

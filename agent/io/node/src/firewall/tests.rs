@@ -30,7 +30,7 @@ fn applied(sources: &[Element]) -> (Ruleset, ObservedRuleset) {
         address: None,
         ipv6: None,
         no_masquerade: Vec::new(),
-        keep_client_addresses: true,
+        kept_clients: KeptClients::All,
         source_ports: weave_nftables::SourcePorts::Keep,
         is_gateway: true,
         gateway_clients: Vec::new(),

@@ -13,7 +13,7 @@ use weave_proto::{Cidr, Ipv6Range, Names};
 
 use super::common::equals_network;
 use crate::firewall::elements::Set;
-use crate::spec::NodeSpec;
+use crate::spec::{KeptClients, NodeSpec};
 
 /// Everything that the *skeleton* depends on. The skeleton is both tables without the elements of their sets.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -34,7 +34,7 @@ pub(crate) struct SkeletonInputs {
     /// The destinations to which packets of pods are not masqueraded.
     pub no_masquerade: Vec<Cidr>,
     /// Whether clients outside the overlay keep their address towards local pods.
-    pub keep_client_addresses: bool,
+    pub kept_clients: KeptClients,
     pub source_ports: SourcePorts,
     /// Whether other hosts may route packets into the mesh's range through this node.
     pub is_gateway: bool,
@@ -107,7 +107,7 @@ impl SkeletonInputs {
             has_translations: spec.options.translations.is_some(),
             ipv6: spec.options.ipv6,
             no_masquerade: spec.options.no_masquerade.clone(),
-            keep_client_addresses: spec.options.keep_client_addresses,
+            kept_clients: spec.options.kept_clients,
             source_ports: spec.options.source_ports,
             is_gateway: spec.options.is_gateway,
             gateway_clients: spec.options.gateway_clients.clone(),

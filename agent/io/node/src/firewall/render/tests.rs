@@ -8,7 +8,7 @@ use weave_proto::local::cni::PodPort;
 use super::*;
 use crate::firewall::desired;
 use crate::net::tests::lab;
-use crate::spec::{Exposure, HostOptions, NodeSpec, PeerSpec};
+use crate::spec::{Exposure, HostOptions, KeptClients, NodeSpec, PeerSpec};
 
 pub(crate) fn spec() -> NodeSpec {
     NodeSpec {
@@ -74,7 +74,7 @@ fn rules_depend_on_options_but_not_on_peers_and_pods() {
         |spec| spec.bridge_mac = Mac([0x7a, 0, 0, 0, 0, 1]),
         |spec| spec.mesh_range = "10.32.0.0/11".parse().unwrap(),
         |spec| spec.options.no_masquerade = vec!["0.0.0.0/0".parse().unwrap()],
-        |spec| spec.options.keep_client_addresses = false,
+        |spec| spec.options.kept_clients = KeptClients::Nobody,
         |spec| spec.options.control_port = 7000,
         |spec| spec.options.tcp_port = Some(443),
         |spec| spec.options.http_ports.clear(),
@@ -107,7 +107,7 @@ fn without_an_address_no_source_is_translated_to_it() {
 fn client_addresses_are_translated_only_if_configured() {
     let mut spec = spec();
     assert_eq!(translations(&spec), (5, 1));
-    spec.options.keep_client_addresses = false;
+    spec.options.kept_clients = KeptClients::Nobody;
     assert_eq!(translations(&spec), (7, 1));
 }
 

@@ -21,7 +21,7 @@ use super::lab::*;
 use crate::host_ports::{HostPortTable, Precedence};
 use crate::policy::PacketHold;
 use crate::policy::table::PolicyTable;
-use crate::spec::{HostOptions, NodeSpec, RoutesSpec};
+use crate::spec::{HostOptions, KeptClients, NodeSpec, RoutesSpec};
 
 const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/net/tests/all_features.nft");
 const POD: Ipv4Addr = Ipv4Addr::new(10, 33, 0, 2);
@@ -36,7 +36,7 @@ fn node_spec() -> NodeSpec {
         forwards_all: false,
         serves_dns: true,
         has_flow_log: true,
-        keep_client_addresses: false,
+        kept_clients: KeptClients::Nobody,
         no_masquerade: vec![cidr("172.16.0.0/16")],
         translations: Some([].into()),
         tcp_port: Some(443),

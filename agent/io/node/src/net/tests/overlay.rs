@@ -6,7 +6,7 @@ use weave_lab::wait::deadline;
 use weave_proto::local::status::PeerTraffic;
 
 use super::lab::*;
-use crate::spec::PeerSpec;
+use crate::spec::{KeptClients, PeerSpec};
 
 #[test]
 #[ignore = "needs root: make test"]
@@ -114,11 +114,15 @@ fn packets_from_outside_enter_the_overlay_with_the_nodes_address() {
 #[ignore = "needs root: make test"]
 fn clients_keep_their_address_towards_local_pods_if_configured() {
     let _lab = lab();
-    for (keep, source) in [(true, "172.30.0.1"), (false, "10.33.0.1")] {
+    for (kept, source) in [
+        (KeptClients::All, "172.30.0.1"),
+        (KeptClients::OfPublishedPorts, "10.33.0.1"),
+        (KeptClients::Nobody, "10.33.0.1"),
+    ] {
         let host = Host::new();
         let node = host.node();
         let mut desired = spec(1);
-        desired.options.keep_client_addresses = keep;
+        desired.options.kept_clients = kept;
         apply(&node, desired);
         let inside = pod(&host, &node, &port("vethweone", "10.33.0.2"));
         let seen = Capture::start(&inside, "eth0", "icmp");

@@ -3,18 +3,24 @@
 //! A packet to the mesh's range may leave the node only by a device of the overlay. A packet that enters the overlay
 //! from another network gets the node's overlay address as its source.
 
+use std::net::Ipv4Addr;
+
 use weave_kernel::names::{BRIDGE_GROUP, DEVICE_PREFIX};
-use weave_nftables::{Chain, Field, Rule, packet_path};
+use weave_nftables::{Chain, Field, IpFamily, Rule, packet_path};
 
 use super::GROUPS_MASK;
 use crate::firewall::drop_reason::DropReason;
 use crate::firewall::elements::device;
 use crate::firewall::render::common::{
     TUNNEL_PREFIX, count_and_drop, differs_network, leaving_overlay, marked_for_masquerade,
-    not_marked_for_masquerade, rule,
+    not_marked_for_masquerade, rule, without_dnat,
 };
 use crate::firewall::render::inputs::{PodFamily, SkeletonInputs};
 use crate::firewall::render::{icmp, masquerade};
+use crate::spec::KeptClients;
+
+/// The length of the prefix 127.0.0.0/8.
+const LOOPBACK_BITS: u8 = 8;
 
 /// Returns the chain for packets that leave by a device outside the overlay. It lowers their MSS, and drops:
 ///
@@ -66,13 +72,30 @@ pub(super) fn entering_overlay(inputs: &SkeletonInputs) -> Option<Chain> {
         let to_port = rule().has_prefix(Field::OUTPUT_NAME, inputs.names.port_prefix);
         for to_device in [to_bridge, to_port] {
             let to_local_pod = family.sent_to_range(to_device);
-            if !inputs.keep_client_addresses {
-                rules.push(from_outside(to_local_pod.clone(), &family).source_nat(address));
-            }
+            let hidden = hidden_clients(to_local_pod.clone(), &family, inputs.kept_clients);
+            rules.extend(hidden.into_iter().map(|client| client.source_nat(address)));
             rules.push(marked_for_masquerade(to_local_pod).source_nat(address));
         }
     }
     Some(packet_path::INTO_OVERLAY.chain(rules))
+}
+
+/// Returns the matches for the outside clients that a local pod sees with the node's address.
+fn hidden_clients(to_local_pod: Rule, family: &PodFamily, kept: KeptClients) -> Vec<Rule> {
+    match kept {
+        KeptClients::All => Vec::new(),
+        KeptClients::Nobody => vec![from_outside(to_local_pod, family)],
+        KeptClients::OfPublishedPorts => {
+            let mut hidden = vec![without_dnat(from_outside(to_local_pod.clone(), family))];
+            // A pod cannot reply to the node's loopback address.
+            if family.ip == IpFamily::V4 {
+                let (source, loopback) =
+                    Field::IPV4_SOURCE.leading(&Ipv4Addr::LOCALHOST.octets(), LOOPBACK_BITS);
+                hidden.push(to_local_pod.equals(source, loopback));
+            }
+            hidden
+        }
+    }
 }
 
 /// Matches packets whose source is outside the mesh's range.
