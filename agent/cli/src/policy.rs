@@ -32,7 +32,7 @@ pub(super) use args::PolicyAction;
 pub(super) use check::check;
 pub(super) use domains::Judgement;
 pub(super) use ends::is_kubernetes;
-pub(super) use published::Bypass;
+pub(super) use published::{Bypass, second_network_note};
 pub(super) use secondary_lookup::find_secondary_addresses;
 pub(super) use status::status;
 pub(super) use suggest::suggest;

@@ -276,7 +276,7 @@ fn second_networks(state: &RouteStatus, containers: &[AffectedContainer]) -> Opt
         container.map_or_else(|| address.to_string(), AffectedContainer::full_name)
     };
     Some(format!(
-        "these containers have a published port or a second network, and cannot use the route if their own routes \
+        "these containers have a second network, and cannot use the route if their own routes \
          prefer that network: {}",
         abridged(state.with_second_network.iter().map(name), MAX_NAMED)
     ))

@@ -111,10 +111,7 @@ impl TakenRoute {
 
     /// Says why a connection by the container's second network fails.
     pub(crate) fn describe_refusal(&self) -> String {
-        format!(
-            "a published port or a second network leads the container around the route to {}",
-            self.state.route
-        )
+        format!("a second network leads the container around the route to {}", self.state.route)
     }
 
     /// Returns whether the destination has a private address, which suggests that [`Self::own_network_advice`] applies.

@@ -1,7 +1,10 @@
-//! Asks the members of the mesh for containers whose labels are unknown, which any policy isolates.
+//! Asks the members of the mesh for containers whose labels are unknown, which any policy isolates, and for those with a
+//! second network, in which no policy applies.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
+use weave_policy::{ClusterState, Direction};
 use weave_proto::PeerName;
 use weave_proto::local::control::{PeerAnswer, PeerQuery};
 use weave_proto::local::status::Status;
@@ -11,6 +14,7 @@ use weave_status::answers::health::{MAX_PARALLEL, NODE_TIMEOUT};
 use weave_status::containers::display_name;
 use weave_status::peers::{member_names, reachable_peers};
 
+use super::published::describe_second_network;
 use crate::client::AgentClient;
 use crate::error::CommandResult;
 
@@ -21,6 +25,8 @@ const MAX_NAMED: usize = 20;
 pub(super) struct MemberReports {
     /// The containers with unknown labels, each with its node.
     isolated: Vec<String>,
+    /// The interfaces that containers have in other networks, by their addresses.
+    other_interfaces: BTreeMap<IpAddr, Vec<String>>,
     /// The members that have sent no list of containers, with their host names.
     unchecked: BTreeMap<PeerName, String>,
 }
@@ -28,7 +34,8 @@ pub(super) struct MemberReports {
 impl MemberReports {
     /// Asks all reachable nodes for their status.
     pub(super) fn request(agent: &AgentClient, status: &Status) -> CommandResult<Self> {
-        let mut reports = Self { isolated: Vec::new(), unchecked: member_names(status) };
+        let mut reports =
+            Self { isolated: Vec::new(), other_interfaces: BTreeMap::new(), unchecked: member_names(status) };
         let query = PeerQuery {
             peers: Vec::from_iter(reachable_peers(status)),
             query: Query::Status { brief: false },
@@ -67,12 +74,29 @@ impl MemberReports {
         notes
     }
 
+    /// Returns a note for each container whose second network leads around the policies of `cluster`.
+    pub(super) fn second_networks(&self, cluster: &ClusterState) -> Vec<String> {
+        let mut notes = Vec::new();
+        for (&address, interfaces) in &self.other_interfaces {
+            let Some(pod) = cluster.endpoint(address).pod else { continue };
+            for direction in [Direction::Ingress, Direction::Egress] {
+                if !cluster.policies_of(pod, direction).is_empty() {
+                    notes.extend(describe_second_network(pod, direction, interfaces));
+                }
+            }
+        }
+        notes
+    }
+
     fn add(&mut self, peer: PeerName, reported: &Status) {
         let Some(ipam) = &reported.ipam else { return };
         let nickname = &reported.nickname;
         self.unchecked.remove(&peer);
 
         for allocation in &ipam.allocations {
+            if !allocation.other_interfaces.is_empty() {
+                self.other_interfaces.insert(allocation.address, allocation.other_interfaces.clone());
+            }
             // The node's own addresses have no interface on the host.
             let is_container = allocation.host_interface.is_some();
             if is_container && allocation.identity.is_none() {

@@ -1,9 +1,9 @@
-//! Finds the ports that Docker publishes for a container. Their connections bypass its policies.
+//! Finds the ways around the policies of a container: its second network, and the ports that Docker publishes there.
 
 use std::fmt;
 use std::net::IpAddr;
 
-use weave_policy::{ClusterState, Connection, restricts_port};
+use weave_policy::{ClusterState, Connection, Direction, Pod, restricts_port};
 use weave_proto::PeerName;
 use weave_proto::local::control::PeerQuery;
 use weave_proto::peer::Query;
@@ -42,14 +42,14 @@ impl Bypass {
         if is_kubernetes(cluster) || !restricts_port(cluster, pod, connection.protocol, connection.port) {
             return Ok(None);
         }
-        // Without Kubernetes, the node of a running container is a peer name.
-        let (Ok(peer), Some(&address)) = (pod.node.parse(), pod.addresses.first()) else { return Ok(None) };
+        let Some((peer, address)) = location(pod) else { return Ok(None) };
         let node = cluster.nodes.get(pod.node.as_str()).map_or(pod.node.as_str(), |node| node.host_name());
 
-        let ports = published_ports(agent, peer, address)
-            .map_err(|cause| UnknownPorts { node: node.to_owned(), cause })?;
-        let port = ports
+        let found =
+            ask_node(agent, peer, address).map_err(|cause| UnknownPorts { node: node.to_owned(), cause })?;
+        let port = found
             .into_iter()
+            .flat_map(|container| container.published_ports)
             .find(|port| port.protocol == connection.protocol && port.in_container == connection.port);
         Ok(port.map(|port| Self { peer, node: node.to_owned(), port }))
     }
@@ -66,17 +66,52 @@ impl fmt::Display for Bypass {
     }
 }
 
-fn published_ports(
+/// Returns a sentence if a container has policies in this direction, and a second network in which they do not apply, or
+/// if its node does not say.
+pub(crate) fn second_network_note(
+    agent: &AgentClient,
+    cluster: &ClusterState,
+    pod: &Pod,
+    direction: Direction,
+) -> Option<String> {
+    if is_kubernetes(cluster) || cluster.policies_of(pod, direction).is_empty() {
+        return None;
+    }
+    let (peer, address) = location(pod)?;
+    match ask_node(agent, peer, address) {
+        Ok(found) => found
+            .iter()
+            .find_map(|found| describe_second_network(pod, direction, &found.allocation.other_interfaces)),
+        Err(error) => Some(format!("cannot ask whether {} has a second network: {error}", pod.object_name())),
+    }
+}
+
+/// Returns `None` if there are no other `interfaces`.
+pub(super) fn describe_second_network(
+    pod: &Pod,
+    direction: Direction,
+    interfaces: &[String],
+) -> Option<String> {
+    let (name, interfaces) = (pod.object_name(), interfaces.join(", "));
+    (!interfaces.is_empty())
+        .then(|| format!("{name} has a second network ({interfaces}), in which its connections bypass the {direction} policies"))
+}
+
+/// Returns the node and the address of a running container. Without Kubernetes, its node is a peer name.
+fn location(pod: &Pod) -> Option<(PeerName, IpAddr)> {
+    Some((pod.node.parse().ok()?, *pod.addresses.first()?))
+}
+
+fn ask_node(
     agent: &AgentClient,
     peer: PeerName,
     address: IpAddr,
-) -> Result<Vec<PublishedPort>, ClientError> {
+) -> Result<Vec<FoundContainer>, ClientError> {
     let query = Query::Find { container: address.to_string() };
     let query = PeerQuery { peers: vec![peer], query, timeout: TIMEOUT_SECONDS, parallel: 1 };
     let mut result = None;
     agent.ask(query, |answer| result = Some(answer.result))?;
 
     let json = result.ok_or_else(|| agent.malformed("it sent no answer"))?.map_err(ClientError::Refused)?;
-    let found: Vec<FoundContainer> = serde_json::from_value(json).map_err(|error| agent.malformed(error))?;
-    Ok(found.into_iter().flat_map(|container| container.published_ports).collect())
+    serde_json::from_value(json).map_err(|error| agent.malformed(error))
 }

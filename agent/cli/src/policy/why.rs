@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use weave_policy::{Connection, Decision, DomainName, Endpoint, Protocol};
+use weave_policy::{Connection, Decision, Direction, DomainName, Endpoint, Protocol};
 use weave_proto::local::directory::DnsRequest;
 use weave_settings::values::{PortArg, plain_name};
 use weave_status::answers::policies::PolicyObjects;
@@ -13,7 +13,7 @@ use super::ends::{Objects, Origin, is_kubernetes};
 use super::exposure;
 use super::gateways::{self, Routing};
 use super::lookup::{NO_POLICIES, domain_name, request_named, resolve_destination, resolve_end};
-use super::published::Bypass;
+use super::published::{Bypass, second_network_note};
 use super::question::{AnswerDocument, Question, answer, route_line};
 use super::secondary_lookup::find_secondary_addresses;
 use crate::client::AgentClient;
@@ -60,6 +60,7 @@ pub(crate) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Terminal<'
         return inquiry.print_entry_decision(decision, terminal);
     }
     terminal.print_notes(bypasses.iter().map(ToString::to_string));
+    terminal.print_notes(second_networks(agent, &objects, &question)?);
 
     if inquiry.to.parse().is_ok_and(|address| is_node_address(&status, address)) {
         terminal.print_notes([
@@ -289,6 +290,22 @@ fn check_destination(
 
 fn has_dns_name(agent: &AgentClient, name: &str) -> CommandResult<bool> {
     Ok(agent.dns(DnsRequest::List)?.names.iter().any(|listed| listed.name == name))
+}
+
+/// Returns a note for each container at either end whose second network leads around its policies.
+fn second_networks(
+    agent: &AgentClient,
+    objects: &Objects<'_>,
+    question: &Question<'_>,
+) -> CommandResult<Vec<String>> {
+    let sources = objects.sources(question.from, question.port)?;
+    let destinations = objects.destinations(question.to, None, question.port)?;
+    let mut notes = Vec::new();
+    for (ends, direction) in [(sources, Direction::Egress), (destinations, Direction::Ingress)] {
+        let pods = ends.iter().filter_map(|end| end.endpoint.pod);
+        notes.extend(pods.filter_map(|pod| second_network_note(agent, objects.cluster, pod, direction)));
+    }
+    Ok(notes)
 }
 
 /// Returns the published ports that lead around the policies of the destination's containers. Prints a

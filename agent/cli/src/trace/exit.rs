@@ -39,8 +39,7 @@ pub(super) fn add_step(steps: &mut Vec<TraceStep>, taken: &TakenRoute, evidence:
             && let Some(step) = steps.last_mut()
         {
             let text = format!("{}, so weave refuses the connection", taken.describe_refusal());
-            let advice = "give the container no other network, and publish its ports with a proxy container in \
-                          another namespace";
+            let advice = "start the container again, only in networks of weave without the option works.weave.ports=docker";
             let loss = Loss { proof: LossProof::Rule, advice: advice.to_owned() };
             *step = TraceStep::untimed("exit", StepResult::Failed(loss), text);
         }

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use weave_policy::{ClusterState, Connection, Endpoint, Protocol};
+use weave_policy::{ClusterState, Connection, Direction, Endpoint, Protocol};
 use weave_proto::local::control::PodSelection;
 use weave_proto::local::status::Status;
 use weave_proto::peer::trace::PacketContent;
@@ -12,7 +12,7 @@ use weave_status::peers::is_node_address;
 use super::ends::TraceEnd;
 use super::port_of;
 use crate::client::{AgentClient, ClientError};
-use crate::policy::{Bypass, Judgement, find_secondary_addresses};
+use crate::policy::{Bypass, Judgement, find_secondary_addresses, second_network_note};
 use crate::resolver::Resolver;
 
 /// What the policies decide on the packet, with the reason for each direction.
@@ -71,10 +71,18 @@ pub(super) fn evaluate(
     };
     let Judgement { verdict, hint, is_uncertain } = secondary.judge(cluster, &resolved, &connection);
 
+    let second_network = |end: &Endpoint<'_>, direction| {
+        let note = end.pod.and_then(|pod| second_network_note(agent, cluster, pod, direction));
+        note.map(|note| format!("; but {note}")).unwrap_or_default()
+    };
+    let mut egress = verdict.egress.to_string();
+    if !verdict.egress.is_allowed() {
+        egress += &second_network(&connection.source, Direction::Egress);
+    }
     let mut ingress = verdict.ingress.to_string();
     if !verdict.ingress.is_allowed() {
         match Bypass::find(agent, cluster, &connection) {
-            Ok(None) => {}
+            Ok(None) => ingress += &second_network(&connection.destination, Direction::Ingress),
             Ok(Some(bypass)) => ingress += &format!("; but {bypass}"),
             Err(error) => ingress += &format!("; {error}"),
         }
@@ -89,7 +97,7 @@ pub(super) fn evaluate(
     } else {
         PolicyDecision::Denied
     };
-    Ok(Some(PolicyVerdict { decision, egress: verdict.egress.to_string(), ingress, hint }))
+    Ok(Some(PolicyVerdict { decision, egress, ingress, hint }))
 }
 
 /// Returns whether the packet goes to a port of a node outside the overlay, where no agent has watched it.

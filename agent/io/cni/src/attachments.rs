@@ -62,6 +62,9 @@ pub(crate) struct JoinedEndpoint {
     pub(crate) sandbox: Option<String>,
     /// False if the container had an interface of weave already.
     pub(crate) has_interface: bool,
+    /// Whether its network was created with `--internal`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_internal: bool,
 }
 
 impl Attachment {
@@ -100,7 +103,7 @@ impl Attachment {
         matches!(self.kind, AttachmentKind::Endpoint(Endpoint { has_ipv6: true, .. }))
     }
 
-    const fn joined(&self) -> Option<&JoinedEndpoint> {
+    pub(crate) const fn joined(&self) -> Option<&JoinedEndpoint> {
         let AttachmentKind::Endpoint(endpoint) = &self.kind else { return None };
         endpoint.joined.as_ref()
     }
@@ -117,6 +120,11 @@ impl Attachment {
         let has_the_interface =
             |other: &JoinedEndpoint| other.has_interface && other.sandbox == joined.sandbox;
         all.iter().find(|other| other.joined().is_some_and(has_the_interface))
+    }
+
+    /// Returns whether this endpoint has no interface itself, and uses that of `other`.
+    pub(crate) fn shares_interface_of(&self, other: &Self) -> bool {
+        self.shared_interface(std::slice::from_ref(other)).is_some()
     }
 
     /// Returns whether this endpoint has used the interface of another one, which is gone.

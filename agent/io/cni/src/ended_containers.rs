@@ -67,7 +67,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 
     /// Detaches those of the `containers` that have ended. Continues after an error of one container, and
     /// returns the first.
-    async fn free_ended_containers(&self, containers: Vec<StoredPod>) -> Result<(), CniError> {
+    pub(super) async fn free_ended_containers(&self, containers: Vec<StoredPod>) -> Result<(), CniError> {
         let mut without_veth = Vec::new();
         let mut on_node = Vec::new();
         for StoredPod { key, host_end } in containers {

@@ -10,6 +10,7 @@
 
 mod addresses;
 mod names;
+mod ports;
 
 use std::net::IpAddr;
 
@@ -22,6 +23,7 @@ use super::attachments::{Attachment, AttachmentKind, Endpoint, FileError, Joined
 use super::device::MAX_NAME_ATTEMPTS;
 use super::docker_names::{NETWORK, endpoint_port, has_endpoint_id, is_endpoint, key_of, pod_name};
 use super::locks::KeyGuard;
+pub use super::port_reservations::PortBinding;
 use super::veth::{CreateError, PodEnd, VethPlan, create_veth};
 use super::{AddressAllocator, BridgeInfo, Cni, PortManager};
 
@@ -31,13 +33,21 @@ const TEMPORARY_PREFIX: &str = "vethdock";
 /// Docker shows this many characters of an ID.
 const SHORT_ID_LEN: usize = 12;
 
-/// The interface that Docker must move into a container.
+/// The interface that an endpoint has in its container.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct EndpointInterface {
-    /// Its present name on the node.
-    pub name: String,
-    /// Whether Docker has requested an IPv6 address for it.
-    pub has_ipv6: bool,
+pub enum EndpointInterface {
+    /// Its own, which Docker must move into the container.
+    Own {
+        /// Its present name on the node.
+        name: String,
+        /// Whether Docker has requested an IPv6 address for it.
+        has_ipv6: bool,
+    },
+    /// That of an earlier endpoint of the container.
+    Shared {
+        /// Whether the network of that endpoint is internal.
+        is_of_internal_network: bool,
+    },
 }
 
 /// An endpoint whose attachment is locked.
@@ -154,13 +164,14 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         Err(failed(format!("all {MAX_NAME_ATTEMPTS} names for the device of {key} are taken")))
     }
 
-    /// Notes that an endpoint belongs to the network namespace `sandbox`, if Docker names one. Returns the
-    /// interface that Docker must move there. `None` if the container has an interface of weave already.
+    /// Notes that an endpoint belongs to the network namespace `sandbox`, if Docker names one, and whether
+    /// its network `is_internal`. Returns its interface there.
     pub async fn join_endpoint(
         &self,
         id: &str,
         sandbox: Option<&str>,
-    ) -> Result<Option<EndpointInterface>, CniError> {
+        is_internal: bool,
+    ) -> Result<EndpointInterface, CniError> {
         let unknown = || failed(format!("weave has no endpoint {id}"));
         let endpoint = self.lock_endpoint_by_id(id).await?.ok_or_else(unknown)?;
         let port = endpoint.port.as_ref().ok_or_else(unknown)?;
@@ -176,17 +187,23 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
 
         let has_interface = shared.is_none();
-        let joined = JoinedEndpoint { id: id.to_owned(), sandbox: sandbox.map(str::to_owned), has_interface };
+        let joined = JoinedEndpoint {
+            id: id.to_owned(),
+            sandbox: sandbox.map(str::to_owned),
+            has_interface,
+            is_internal,
+        };
         let kind = AttachmentKind::Endpoint(Endpoint { has_ipv6, joined: Some(joined) });
         self.write_attachment(Attachment { kind, ..own }).await?;
 
-        if has_interface {
+        let Some(shared) = shared else {
             let name = temporary_name(self.paths.names, &port.host_interface);
-            Ok(Some(EndpointInterface { name, has_ipv6 }))
-        } else {
-            self.start_translation(key, id, port).await?;
-            Ok(None)
-        }
+            return Ok(EndpointInterface::Own { name, has_ipv6 });
+        };
+        self.start_translation(key, id, port).await?;
+        Ok(EndpointInterface::Shared {
+            is_of_internal_network: shared.joined().is_some_and(|joined| joined.is_internal),
+        })
     }
 
     /// Returns the other endpoint whose interface is in the same network namespace. Without a namespace,

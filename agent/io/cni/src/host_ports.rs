@@ -17,28 +17,34 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             return Err(CniError::new(ErrorCode::UnknownContainer, format!("{key} is not attached")));
         };
 
-        // The node's connections to 127.0.0.1 are routed to the pod before they get another source address.
-        let name = port.host_interface;
-        let message = set_device(LinkUnspec::new_with_name(&name).append_extra_attribute(route_localnet()));
-        let change = ChangeRequest::modify(format!("set route_localnet on {name}"), message);
-        self.with_netlink(move |host| host.apply(vec![change])).await?;
-
+        self.route_loopback_to(port.host_interface).await?;
         let new_file = || Attachment::new(key.clone(), self.now(), AttachmentKind::DescriptionOnly);
         let attachment = self.read_attachment(key).await.unwrap_or_else(new_file);
         self.store_host_ports(attachment, Some(host_ports.clone())).await
+    }
+
+    /// Lets the node's connections to 127.0.0.1 reach a pod's port. They are routed before they get another source address.
+    pub(super) async fn route_loopback_to(&self, host_interface: String) -> Result<(), CniError> {
+        let message =
+            set_device(LinkUnspec::new_with_name(&host_interface).append_extra_attribute(route_localnet()));
+        let change = ChangeRequest::modify(format!("set route_localnet on {host_interface}"), message);
+        self.with_netlink(move |host| host.apply(vec![change])).await?;
+        Ok(())
     }
 
     /// Removes the host ports of an attachment, if it has any. The caller holds its lock.
     pub(super) async fn unmap_ports(&self, key: &AttachmentKey) -> Result<(), CniError> {
         match self.read_attachment(key).await {
             Some(attachment) if attachment.host_ports.is_some() => {
-                self.store_host_ports(attachment, None).await
+                let stored = self.store_host_ports(attachment, None).await;
+                self.release_ports(key).await;
+                stored
             }
             Some(_) | None => Ok(()),
         }
     }
 
-    async fn store_host_ports(
+    pub(super) async fn store_host_ports(
         &self,
         attachment: Attachment,
         host_ports: Option<HostPorts>,

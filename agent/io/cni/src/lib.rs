@@ -26,6 +26,7 @@
 
 pub use routes::IPV4_GROUPS;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
@@ -43,6 +44,7 @@ use self::attachments::{Attachment, AttachmentFiles, FileError};
 use self::failures::FailureSeries;
 use self::former_addresses::FormerAddresses;
 use self::locks::KeyLocks;
+use self::port_reservations::Reservation;
 
 mod adapters;
 mod add;
@@ -70,6 +72,7 @@ pub mod other_networks;
 pub mod pending_dels;
 mod plan;
 mod pod;
+mod port_reservations;
 mod routes;
 pub mod running_pods;
 pub mod server;
@@ -135,6 +138,8 @@ pub struct Cni<A, P> {
     has_started: watch::Sender<bool>,
     /// Locked while the host ports are read from the files and written to the kernel.
     host_ports_update: tokio::sync::Mutex<()>,
+    /// The sockets that hold the published ports of Docker's endpoints. Locked from the choice of a port until it is stored.
+    reservations: tokio::sync::Mutex<BTreeMap<AttachmentKey, Reservation>>,
 }
 
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
@@ -154,6 +159,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             attached: Notify::new(),
             has_started: watch::Sender::new(false),
             host_ports_update: tokio::sync::Mutex::default(),
+            reservations: tokio::sync::Mutex::default(),
             paths,
         }
     }

@@ -90,6 +90,10 @@ impl<A: AddressAllocator, P: PortManager> Server<A, P> {
         let mut requests = JoinSet::new();
         let cleanup = self.cni.watch_ended_containers();
         let expiry = self.cni.expire_failures();
+        // It holds a lock for which requests wait, so it must also run while they finish.
+        let cni = Arc::clone(&self.cni);
+        let _reserving =
+            weave_os::task::spawn("port reservations", async move { cni.restore_reservations().await });
         tokio::pin!(stop, cleanup, expiry);
         loop {
             tokio::select! {

@@ -1,4 +1,4 @@
-//! Leads ports of the node to pods, on a node without the standard CNI plugin `portmap`.
+//! Leads ports of the node to containers of Docker and podman, and to pods on a node without the CNI plugin `portmap`.
 //!
 //! The table `inet weave_ports` ([`rules`]) exists only while a pod has a host port. It stays when the agent
 //! stops. Open connections do not notice a change, because only their first packet passes the rules.

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use serde::Serialize;
 use weave_policy::{ClusterState, Direction, Pod};
 use weave_proto::PeerName;
+use weave_proto::local::cni::PortMapping;
 use weave_proto::local::control::Failure;
 use weave_proto::local::status::{AllocationStatus, Status};
 use weave_proto::peer::Query;
@@ -39,6 +40,12 @@ pub struct FleetContainer {
     /// The directions in which policies apply to it: `ingress` and `egress`. `None` if this node lacks its
     /// labels. The released JSON has these words, which differ from the serialised form of [`Direction`].
     pub isolated: Option<Vec<String>>,
+    /// The ports of its node that the agent leads to it.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub host_ports: Vec<PortMapping>,
+    /// Its interfaces in networks other than weave, where no policy applies.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub other_interfaces: Vec<String>,
 }
 
 /// A node that has not listed its containers.
@@ -97,6 +104,8 @@ impl FleetCollector {
                 node: status.nickname.to_string(),
                 address: allocation.address,
                 isolated: None,
+                host_ports: allocation.host_ports.clone(),
+                other_interfaces: allocation.other_interfaces.clone(),
             });
         }
     }

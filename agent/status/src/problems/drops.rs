@@ -57,7 +57,7 @@ pub(super) fn faulty_drops(names: &Names) -> [FaultyDrop; 8] {
         FaultyDrop {
             reason: DropReason::ForgedSource.name(),
             summary: "packets with a source address in the range are dropped, because the sender does not own it",
-            remedy: "check that no other network uses the range (--ipalloc-range). A container with a published port or a second \
+            remedy: "check that no other network uses the range (--ipalloc-range). A container with a second \
                      network also causes such drops, when it replies to an outside address or to `weave trace`".to_owned(),
         },
         FaultyDrop {

@@ -3,6 +3,7 @@
 use std::net::IpAddr;
 
 use weave_proto::Ipv6Range;
+use weave_proto::local::cni::PortMapping;
 use weave_proto::local::status::{AllocationStatus, Status};
 
 use super::EXPOSE;
@@ -28,7 +29,13 @@ pub fn ps(status: &Status, wanted: &[String]) -> String {
             }
             let mac = mac_of(status, allocation).unwrap_or(NO_MAC).to_owned();
             let addresses = both_addresses(status, allocation.address);
-            table.row([short_id(allocation), mac, addresses, name.trim().to_owned()]);
+            table.row([
+                short_id(allocation),
+                mac,
+                addresses,
+                name.trim().to_owned(),
+                ports_text(&allocation.host_ports),
+            ]);
         }
     }
 
@@ -44,18 +51,23 @@ pub fn ps(status: &Status, wanted: &[String]) -> String {
 /// Like [`ps`], for a terminal: with a header, and with the names that the other commands print.
 pub fn ps_table(status: &Status, wanted: &[String]) -> Table {
     let mut table = Table::default();
-    table.row(["NAME", "ADDRESS", "INTERFACE", "ID"].map(str::to_owned));
+    table.row(["NAME", "ADDRESS", "INTERFACE", "ID", "PORTS"].map(str::to_owned));
     for allocation in allocations(status, wanted) {
         let (name, interface) = if allocation.container == EXPOSE {
             ("(this node)".to_owned(), &status.node.bridge)
         } else {
             (display_name(allocation), &allocation.interface)
         };
+        let interface = match allocation.other_interfaces.as_slice() {
+            [] => interface.clone(),
+            others => format!("{interface} (second network: {})", others.join(",")),
+        };
         table.row([
             name,
             both_addresses(status, allocation.address),
-            interface.clone(),
+            interface,
             short_id(allocation),
+            ports_text(&allocation.host_ports),
         ]);
     }
     for lost in status.ipam.iter().flat_map(|ipam| &ipam.lost).filter(selection(status, wanted)) {
@@ -63,6 +75,11 @@ pub fn ps_table(status: &Status, wanted: &[String]) -> Table {
         table.row([display_name(lost), address, lost.interface.clone(), short_id(lost)]);
     }
     table
+}
+
+/// Returns host ports in the notation of `docker ps`, without blanks.
+pub fn ports_text(mappings: &[PortMapping]) -> String {
+    Vec::from_iter(mappings.iter().map(ToString::to_string)).join(",")
 }
 
 /// Returns the MAC address of an allocation. The node's own address is on the bridge, and has that one's.

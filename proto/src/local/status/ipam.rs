@@ -13,6 +13,7 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 
 use crate::identity::ContainerIdentity;
+use crate::local::cni::PortMapping;
 use crate::name::UniverseId;
 use crate::{AddressRange, Cidr, Nickname, PeerName};
 
@@ -129,6 +130,12 @@ pub struct AllocationStatus {
     /// The namespace, workload and name of the container or pod. Missing while they are not known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity: Option<ContainerIdentity>,
+    /// The ports of the node that the agent leads to the container. Missing if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub host_ports: Vec<PortMapping>,
+    /// The container's interfaces in networks other than weave, where no policy applies. Missing if there are none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub other_interfaces: Vec<String>,
 }
 
 /// A peer that was removed for good.

@@ -235,7 +235,7 @@ fn check_map(host: &Host) -> Result<()> {
         page.wait_text("#map", &[&front, &back])?;
     }
     page.wait_text("#map .arrow.denied", &["blog/api → shop/db, TCP 6379"])?;
-    page.wait_text("#unseen", &["of DNS and probes", "ports that Docker publishes are not seen"])?;
+    page.wait_text("#unseen", &["of DNS and probes"])?;
     // There is one more arrow if the blog has connected just before the policies were in force.
     let arrows = Arrows::measure(&mut page)?;
     ensure!(arrows == Arrows::tidy(arrows.count), "{arrows:?}");

@@ -343,7 +343,7 @@ fn services_of_a_compose_file_are_found_from_other_nodes() {
 fn container_with_another_default_route_sends_multicast_and_broadcast() {
     run_in_lab(|lab| {
         let Scene { docker, far, .. } = &Scene::new(lab, &["--multicast"])?;
-        docker.run(&format!("{CREATE} -o works.weave.multicast=true net"))?;
+        docker.run(&format!("{CREATE} -o works.weave.multicast=true -o works.weave.ports=docker net"))?;
         docker.run(&format!("{RUN} -d --network net --name web -p 8080:80 {IMAGE}"))?;
         let group = Ipv4Addr::new(239, 1, 2, 3);
         let member = far.ns().enter(|| UdpSocket::bind("0.0.0.0:0"))??;
@@ -478,12 +478,12 @@ fn service_without_dns_is_named_once_its_project_spans_nodes() {
 
 #[test]
 #[ignore = "needs Docker: make test-system"]
-fn published_port_of_an_isolated_container_is_reported() {
+fn port_that_docker_publishes_around_a_policy_is_reported() {
     run_in_lab(|lab| {
         let policies = lab.scratch().join("policies");
         std::fs::create_dir(&policies)?;
         let scene = Scene::new(lab, &[&format!("--policy-dir={}", policies.display())])?;
-        scene.docker.run(&format!("{CREATE} weave"))?;
+        scene.docker.run(&format!("{CREATE} --opt works.weave.ports=docker weave"))?;
         scene.docker.run(&format!(
             "{RUN} --detach --network weave --publish 8080:80 --publish 8081:81 --name db --entrypoint httpd {IMAGE} -f"
         ))?;

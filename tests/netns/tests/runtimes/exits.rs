@@ -1,4 +1,4 @@
-//! Docker's containers follow their routes from the first packet on, and cannot go around them by a published port.
+//! Docker's containers follow their routes from the first packet on, and cannot go around them by a second network.
 
 use anyhow::ensure;
 use weave_netns::containerd::IMAGE;
@@ -24,9 +24,14 @@ fn docker_container_never_goes_around_its_route() {
         a.setup_cni()?;
         let docker = &dockers[0];
         docker.run("docker network create --driver weave --ipam-driver weave weave")?;
+        docker.run(
+            "docker network create --driver weave --ipam-driver weave -o works.weave.ports=docker tools",
+        )?;
+        // With a published port, such a container has its default route on `docker_gwbridge`.
+        let bridged = RUN.replace("--network weave", "--network tools");
         let _partner = Server::start_at(lab.underlay(), "partner", PARTNER)?;
         a.route("add default --via hub --from billing")?;
-        docker.run(&format!("{RUN} -d --name worker {BILLING} {IMAGE}"))?;
+        docker.run(&format!("{RUN} -d --name worker {BILLING} -p 8083:{PORT} {IMAGE}"))?;
         wait_source(&docker.ns("worker")?, PARTNER, hub.address())?;
 
         // The only packet of each job leaves before Docker reports its labels.
@@ -35,11 +40,12 @@ fn docker_container_never_goes_around_its_route() {
         let witness = Witness::start(lab, "ip")?;
         for _ in 0..3 {
             docker.run(&format!("{RUN} {BILLING} {ping}"))?;
-            let published = docker.try_run(&format!("{RUN} {BILLING} -p 8081:{PORT} {ping}"))?;
+            docker.run(&format!("{RUN} {BILLING} -p 8081:{PORT} {ping}"))?;
+            let published = docker.try_run(&format!("{bridged} {BILLING} -p 8081:{PORT} {ping}"))?;
             ensure!(published.code == Some(1), "{published:?}");
         }
 
-        docker.run(&format!("{RUN} -d --name web {BILLING} -p 8080:{PORT} {IMAGE}"))?;
+        docker.run(&format!("{bridged} -d --name web {BILLING} -p 8080:{PORT} {IMAGE}"))?;
         let web = docker.ns("web")?;
         let _server = Server::start(&web, "web", PORT)?;
         eventually("the status names the container", || {
@@ -50,6 +56,8 @@ fn docker_container_never_goes_around_its_route() {
         let worker = docker.ns("worker")?;
         Probe::tcp(&web, PARTNER).with_control(Probe::tcp(&worker, PARTNER)).ensure_refused()?;
         probe::ask_tcp(lab.underlay(), (a.address(), 8080).into())?;
+        let _routed = Server::start(&worker, "worker", PORT)?;
+        probe::ask_tcp(lab.underlay(), (a.address(), 8083).into())?;
         witness.ensure_only(&[&hub])?;
 
         let partner = PARTNER.to_string();
@@ -66,14 +74,14 @@ fn docker_container_never_goes_around_its_route() {
             Ok(())
         })?;
 
-        docker.run(&format!("{RUN} -d --name proxy -p 8082:{PORT} {IMAGE}"))?;
+        docker.run(&format!("{bridged} -d --name proxy -p 8082:{PORT} {IMAGE}"))?;
         let proxy = docker.ns("proxy")?;
         wait_source(&proxy, PARTNER, a.address())?;
 
         // A route for all containers names only those that have tried to use it.
         let _lan = Lan::behind(&hub)?;
         a.route(&format!("add {LAN} --via hub"))?;
-        eventually("the command names all containers with a published port", || {
+        eventually("the command names all containers with a second network", || {
             let added = a.try_weave(&["route", "add", LAN, "--via=hub"])?.output();
             let (_, named) = added.split_once("prefer that network:").unwrap_or_default();
             let is_complete = named.contains("billing/web") && named.contains("default/proxy");

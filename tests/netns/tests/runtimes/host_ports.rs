@@ -429,12 +429,11 @@ fn host_ports_outlast_upgrade_and_rollback_and_end_with_their_pods() {
 
 #[test]
 #[ignore = "needs podman: make test-system"]
-fn podman_publishes_ports_without_the_standard_plugins() {
+fn podman_publishes_ports_by_the_agent_and_keeps_their_clients() {
     run_in_lab(|lab| {
         let (node, image) = (Node(lab.single_node()?), image(lab)?);
         node.set_up_cni()?;
         let podman = Podman::with_netavark(&node.0, &image)?;
-        podman.hide_standard_plugins()?;
         let run_dir = format!("--opt=runDir={}", node.0.run_dir().display());
         let data_dir = format!("--opt=dataDir={}", node.0.data_dir().display());
         podman.run(&["network", "create", "--driver", "weave", &run_dir, &data_dir, NETWORK])?;
@@ -450,9 +449,14 @@ fn podman_publishes_ports_without_the_standard_plugins() {
         ] {
             ensure!(answer.server == "web", "{answer:?}");
         }
+        let client = lab.host("client")?;
+        let answer = probe::ask_tcp(&*client.ns()?, node.at(HOST_PORT))?;
+        ensure!(answer.client.ip() == client.address(), "{answer:?}");
         let rules = node.rules()?;
         ensure!(rules.contains(TABLE) && !rules.contains("CNI-DN-"), "{rules}");
         drop(server);
+        // Removing the container must work without `portmap`, too.
+        podman.hide_standard_plugins()?;
         podman.remove("web")?;
         node.wait_no_mappings()
     });

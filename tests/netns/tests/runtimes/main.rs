@@ -19,6 +19,7 @@ mod podman;
 mod policy_dir;
 mod printed_names;
 mod proxy_recipe;
+mod published_ports;
 mod second_default_route;
 mod secondary_network;
 mod unusable_plugin;

@@ -140,7 +140,10 @@ struct Service {
 fn compose_up(host: &Host, docker: &Docker, project: &str, service: &str, settings: &str) -> Result<Service> {
     let file = host.folder().join(format!("{project}.yaml"));
     let common = format!("image: {IMAGE}, security_opt: [apparmor=unconfined], stop_grace_period: 0s");
-    let networks = "networks: {default: {driver: weave, ipam: {driver: weave}}}";
+    // The project `open` gets a second network for its published ports.
+    let options = if project == "open" { "{works.weave.ports: docker}" } else { "{}" };
+    let networks =
+        format!("networks: {{default: {{driver: weave, driver_opts: {options}, ipam: {{driver: weave}}}}}}");
     fs::write(
         &file,
         format!("name: {project}\nservices: {{{service}: {{{common}, {settings}}}}}\n{networks}\n"),
@@ -268,7 +271,7 @@ fn long_projects_of_compose_on_two_nodes_are_isolated_and_confined_as_the_manual
         ensure_all_dropped(&[across(&blog.ns, db.address), across(&web.ns, blog.address)])?;
 
         check_commands(&a, &b, &docker_b, db.address)?;
-        // The blog has published a port, too, but has no policy for egress.
+        // The blog has published a port, too, but has only one interface.
         wait_warning(&a, "another network: sandbox/open-job-1 by eth1; start them", true)?;
         wait_warning(&b, "bypass", false)?;
         wait_warning(&a, "open-job-1 (Docker may send its queries past its egress policy)", true)?;

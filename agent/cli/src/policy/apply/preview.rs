@@ -111,6 +111,7 @@ pub(super) fn run_common_checks(
     } else {
         let reports = MemberReports::request(agent, status)?;
         terminal.print_notes(reports.notes());
+        terminal.print_notes(reports.second_networks(&comparison.after));
         reports.has_isolated_containers()
     };
 

@@ -22,9 +22,13 @@ pub(super) enum IpamCall {
 pub(super) enum NetworkCall {
     GetCapabilities,
     CreateNetwork,
+    DeleteNetwork,
     CreateEndpoint,
     EndpointOperInfo,
     Join,
+    /// Docker calls it for the endpoint that has become its container's gateway, possibly several times.
+    ProgramExternalConnectivity,
+    RevokeExternalConnectivity,
     Leave,
     DeleteEndpoint,
     /// A call that needs no action, but must succeed.
@@ -67,11 +71,10 @@ impl NetworkCall {
             "Join" => Some(Self::Join),
             "Leave" => Some(Self::Leave),
             "DeleteEndpoint" => Some(Self::DeleteEndpoint),
-            "DeleteNetwork"
-            | "DiscoverNew"
-            | "DiscoverDelete"
-            | "ProgramExternalConnectivity"
-            | "RevokeExternalConnectivity" => Some(Self::Notification),
+            "DeleteNetwork" => Some(Self::DeleteNetwork),
+            "ProgramExternalConnectivity" => Some(Self::ProgramExternalConnectivity),
+            "RevokeExternalConnectivity" => Some(Self::RevokeExternalConnectivity),
+            "DiscoverNew" | "DiscoverDelete" => Some(Self::Notification),
             _ => None,
         }
     }

@@ -1,8 +1,9 @@
 //! The network driver and the IPAM driver `weave` for Docker: JSON over HTTP on a unix socket.
 //!
 //! ```text
-//!   docker network create ── RequestPool, CreateNetwork ──> checks only: all networks share the range of the agents
+//!   docker network create ── RequestPool, CreateNetwork ──> stores the options: all networks share the range of the agents
 //!   docker run ───────────── RequestAddress, CreateEndpoint, Join ──> weave_cni_server::endpoints
+//!   docker run --publish ─── ProgramExternalConnectivity ────────────> host ports of the endpoint
 //!                       <─── which container has this endpoint? ───── weave_controllers::identity::docker
 //! ```
 //! The calls are those of libnetwork's `remote.md` and `ipam.md`. The drivers have local scope, so they need
@@ -11,6 +12,7 @@
 //! Docker calls a container's interface in one network an *endpoint*, and the container's network namespace a
 //! *sandbox*. A *pool* is the subnet from which a network gets its addresses.
 
+mod bindings;
 mod call;
 mod network;
 mod request;
@@ -24,14 +26,14 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
 use axum::body::Bytes;
-use axum::extract::State;
+use axum::extract::{DefaultBodyLimit, State};
 use axum::response::IntoResponse as _;
 use http::{StatusCode, Uri, header};
 use tokio::net::UnixListener;
 use tokio::sync::{Mutex, Notify};
 use weave_cni_server::endpoints::EndpointInterface;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
-use weave_controllers::identity::docker::describe_leaving;
+use weave_controllers::identity::docker::{DockerNetworks, NetworkOptions, describe_leaving};
 use weave_proto::Cidr;
 use weave_settings::DOCKER_SOCKET;
 
@@ -40,9 +42,13 @@ use self::network::{IPV6_POOL, NAME, check_network, ipv6_twin, pool, routes};
 use self::request::Request;
 use self::response::{EndpointInfo, InterfaceName, Joined, Response};
 
+/// Limits a request. Docker lists each published port with about 110 bytes, so this suffices for all ports of TCP and UDP.
+const MAX_REQUEST_BYTES: usize = 16 << 20;
+
 /// Serves Docker's calls to both drivers.
 pub struct DockerPlugin<A, P> {
     cni: Arc<Cni<A, P>>,
+    networks: DockerNetworks,
     /// Notified when a container has joined, so that its names are looked up.
     join_events: Arc<Notify>,
     /// The socket of Docker's API. `None` if the agent must not ask it.
@@ -56,6 +62,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
     /// Opens the socket, for root only. Returns a task that serves it.
     pub fn bind(
         cni: Arc<Cni<A, P>>,
+        networks: DockerNetworks,
         run_dir: &Path,
         join_events: Arc<Notify>,
         docker_api: Option<PathBuf>,
@@ -66,12 +73,16 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
 
         let plugin = Arc::new(Self {
             cni,
+            networks,
             join_events,
             docker_api,
             requester: Default::default(),
             joined_endpoints: Mutex::default(),
         });
-        let router = axum::Router::new().fallback(Self::respond).with_state(plugin);
+        let router = axum::Router::new()
+            .fallback(Self::respond)
+            .layer(DefaultBodyLimit::max(MAX_REQUEST_BYTES))
+            .with_state(plugin);
         Ok(async move {
             if let Err(error) = axum::serve(listener, router).await {
                 tracing::error!(%error, "server of the drivers for Docker failed");
@@ -167,12 +178,21 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
     async fn join(&self, request: &Request) -> Result<Response> {
         let (bridge, gateway) = self.cni.ready_bridge().await?;
         let id = request.endpoint_id()?;
-        let interface = self.cni.join_endpoint(id, request.sandbox_key()).await?;
+        let network = self.networks.get(request.network_id()).await;
+        let bindings = request.port_bindings()?;
+        let interface = self.cni.join_endpoint(id, request.sandbox_key(), network.is_internal).await?;
         self.joined_endpoints.lock().await.insert(id.to_owned());
         self.join_events.notify_one();
-        let Some(EndpointInterface { name: interface, has_ipv6 }) = interface else {
-            // The container has an interface of weave already, which this endpoint shares.
-            return Ok(Response::Empty {});
+        let (interface, has_ipv6) = match interface {
+            EndpointInterface::Own { name, has_ipv6 } => (name, has_ipv6),
+            EndpointInterface::Shared { is_of_internal_network } => {
+                // Docker asks only the endpoint with the gateway to publish ports, and an internal one publishes none.
+                // This one cannot have the gateway, because Docker 26 would add the route before the interface.
+                if is_of_internal_network {
+                    self.publish(request).await?;
+                }
+                return Ok(Response::JoinedWithoutInterface { disable_gateway_service: true });
+            }
         };
 
         let ipv6_gateway =
@@ -183,13 +203,21 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
             interface_name: InterfaceName { dst_prefix: "eth", src_name: interface },
             static_routes: routes(&bridge, gateway, ipv6_gateway),
         };
-        // A container that publishes ports gets no gateway. Docker then also connects it to Docker's own
-        // bridge, and publishes the ports there.
-        if !request.publishes_ports() {
+        // Without a gateway, Docker also connects the container to `docker_gwbridge`, and publishes the ports there.
+        if bindings.is_empty() || network.is_internal || !network.leaves_ports_to_docker {
             joined.gateway = Some(gateway);
             joined.gateway_ipv6 = ipv6_gateway;
         }
         Ok(Response::Joined(joined))
+    }
+
+    /// Publishes the ports of a request, unless its network is internal.
+    async fn publish(&self, request: &Request) -> Result<()> {
+        let bindings = request.port_bindings()?;
+        if !bindings.is_empty() && !self.networks.get(request.network_id()).await.is_internal {
+            self.cni.publish_ports(request.endpoint_id()?, bindings).await?;
+        }
+        Ok(())
     }
 
     /// Handles `Leave`. It is the last chance to get the labels of a short job.
@@ -214,7 +242,19 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
             NetworkCall::Join => self.join(request).await,
             NetworkCall::CreateNetwork => {
                 let (bridge, _gateway) = self.cni.ready_bridge().await?;
-                check_network(request, &bridge)?;
+                self.networks.set(request.network_id(), check_network(request, &bridge)?).await?;
+                Ok(Response::Empty {})
+            }
+            NetworkCall::DeleteNetwork => {
+                self.networks.set(request.network_id(), NetworkOptions::default()).await?;
+                Ok(Response::Empty {})
+            }
+            NetworkCall::ProgramExternalConnectivity => {
+                self.publish(request).await?;
+                Ok(Response::Empty {})
+            }
+            NetworkCall::RevokeExternalConnectivity => {
+                self.cni.unpublish_ports(request.endpoint_id()?).await?;
                 Ok(Response::Empty {})
             }
             NetworkCall::CreateEndpoint => {
@@ -223,7 +263,11 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
                 Ok(Response::Empty {})
             }
             NetworkCall::Leave => {
-                self.leave(request.endpoint_id()?).await;
+                let id = request.endpoint_id()?;
+                // Docker revokes nothing after a failed start, and Docker 29 also not after a live restore.
+                let unpublished = self.cni.unpublish_ports(id).await;
+                self.leave(id).await;
+                unpublished?;
                 Ok(Response::Empty {})
             }
             NetworkCall::DeleteEndpoint => {

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::Value;
 use weave_cni_server::{BridgeInfo, IPV4_GROUPS};
+use weave_controllers::identity::docker::NetworkOptions;
 use weave_proto::Cidr;
 use weave_proto::ports::DNS_ADDRESS;
 use weave_settings::table::{IPV6_PREFIX, MULTICAST, Setting};
@@ -20,6 +21,8 @@ pub(super) const NAME: &str = "weave";
 pub(super) const IPV6_POOL: &str = "weave-ipv6";
 /// The option of Weave Net's plugin for multicast. It needs `--multicast`, and has no other effect.
 const MULTICAST_OPTION: &str = "works.weave.multicast";
+/// The option that says who publishes the ports of containers: `agent` or `docker`.
+const PORTS_OPTION: &str = "works.weave.ports";
 
 /// Answers `RequestPool`. All networks get the same pool, so a requested subnet must be the mesh's range.
 pub(super) fn pool(request: &Request, bridge: &BridgeInfo, gateway: IpAddr) -> Result<Response> {
@@ -46,23 +49,29 @@ pub(super) fn pool(request: &Request, bridge: &BridgeInfo, gateway: IpAddr) -> R
     Ok(Response::Pool { data: PoolData { gateway: Cidr::host(gateway).to_string() }, pool, pool_id })
 }
 
-/// Refuses a network whose addresses or options the driver cannot honour.
-pub(super) fn check_network(request: &Request, bridge: &BridgeInfo) -> Result<()> {
+/// Returns the options of a new network. Refuses one whose addresses or options the driver cannot honour.
+pub(super) fn check_network(request: &Request, bridge: &BridgeInfo) -> Result<NetworkOptions> {
     ensure!(
         request.address_space() == Some(NAME),
         "the agents choose the IPv4 addresses: add --ipam-driver {NAME}, or in Compose `ipam: {{driver: {NAME}}}`"
     );
     ensure!(!request.is_internal(), "weave does not support --internal: all its containers reach each other");
 
-    let Some(options) = request.driver_options() else { return Ok(()) };
+    let mut checked = NetworkOptions { is_internal: request.is_internal(), ..NetworkOptions::default() };
+    let Some(options) = request.driver_options() else { return Ok(checked) };
     let wants_multicast = options.get(MULTICAST_OPTION).is_some_and(|value| !is_off(value));
     if wants_multicast && !bridge.has_multicast {
         bail!("containers of this node have no multicast: {}", how_to_set(&MULTICAST, "true"));
     }
-    for name in options.keys() {
-        ensure!(name == MULTICAST_OPTION, "a network of weave has no option {name:?}");
+    for (name, value) in options {
+        match (name.as_str(), value.as_str()) {
+            (MULTICAST_OPTION, _) | (PORTS_OPTION, Some("agent")) => {}
+            (PORTS_OPTION, Some("docker")) => checked.leaves_ports_to_docker = true,
+            (PORTS_OPTION, _) => bail!("the option {PORTS_OPTION} must be `agent` or `docker`, not {value}"),
+            _ => bail!("a network of weave has no option {name:?}"),
+        }
     }
-    Ok(())
+    Ok(checked)
 }
 
 /// Returns whether the value of an option is a word such as `false`, `off` or `0`.

@@ -5,7 +5,10 @@ use std::net::IpAddr;
 use anyhow::{Context as _, Result};
 use serde::Deserialize;
 use serde_json::{Map, Value};
+use weave_cni_server::endpoints::PortBinding;
 use weave_proto::local::cni::mac_from_text;
+
+use super::bindings;
 
 /// The body of a call. Its fields differ by call and by the version of Docker, which sends an unused one
 /// empty, as `null`, or not at all.
@@ -20,6 +23,8 @@ pub(super) struct Request {
     #[serde(rename = "IPv4Data")]
     ipv4_pools: Option<Vec<NetworkPool>>,
     address: Option<String>,
+    #[serde(rename = "NetworkID")]
+    network_id: Option<String>,
     #[serde(rename = "EndpointID")]
     endpoint_id: Option<String>,
     interface: Option<Interface>,
@@ -109,6 +114,11 @@ impl Request {
         self.option("com.docker.network.endpoint.name")?.as_str()
     }
 
+    /// Returns the network's ID. It is empty if the request has none, and such a network has no options.
+    pub(super) fn network_id(&self) -> &str {
+        self.network_id.as_deref().unwrap_or_default()
+    }
+
     pub(super) fn endpoint_id(&self) -> Result<&str> {
         non_empty(self.endpoint_id.as_deref()).context("the request has no EndpointID")
     }
@@ -127,8 +137,9 @@ impl Request {
         non_empty(self.sandbox_key.as_deref())
     }
 
-    pub(super) fn publishes_ports(&self) -> bool {
-        self.option("com.docker.network.portmap").is_some_and(is_set)
+    /// Returns the ports that the container wants to publish.
+    pub(super) fn port_bindings(&self) -> Result<Vec<PortBinding>> {
+        bindings::parse(self.option("com.docker.network.portmap").unwrap_or(&Value::Null))
     }
 
     fn option(&self, name: &str) -> Option<&Value> {

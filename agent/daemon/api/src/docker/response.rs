@@ -47,6 +47,11 @@ pub(super) enum Response {
         value: EndpointInfo,
     },
     Joined(Joined),
+    /// The response to `Join` for an endpoint without an interface of its own.
+    JoinedWithoutInterface {
+        /// Keeps Docker from connecting the container to `docker_gwbridge` for the sake of this endpoint.
+        disable_gateway_service: bool,
+    },
 }
 
 #[derive(Debug, Serialize)]

@@ -27,7 +27,7 @@ use weave_status::applied::AppliedHandle;
 use crate::attachment::standing::Membership;
 use crate::exits::ExitsHandle;
 use crate::flow_log::FlowLogHandle;
-use crate::identity::{ContainerUpdates, UpdateError};
+use crate::identity::{ContainerUpdates, Identities, UpdateError};
 
 /// How long an ADD waits for the bridge and its address. The allocator waits as long for an address.
 const BRIDGE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -50,6 +50,7 @@ pub struct NodeAdapter {
     pub names: &'static Names,
     pub node: NodeNetwork,
     pub host_ports: HostPortTable,
+    pub identities: Identities,
     pub policies: PolicyHandle,
     pub flow_log: FlowLogHandle,
     pub exits: ExitsHandle,
@@ -283,6 +284,7 @@ impl PortManager for NodeAdapter {
     }
 
     async fn set_host_ports(&self, pods: Vec<HostPorts>) -> Result<(), PortError> {
+        self.identities.set_host_ports(&pods);
         self.host_ports.set(pods).await.map_err(PortError::HostPorts)
     }
 

@@ -145,8 +145,8 @@ impl Containers {
             && let Some(names) = self.names(bypasses)
         {
             problems.push(format!(
-                "a published port or a second network leads {names} around the route, so such connections are refused: \
-                 remove it, and publish the port with a proxy container in another namespace"
+                "a second network leads {names} around the route, so such connections are refused: start the container \
+                 again, only in networks of weave without the option works.weave.ports=docker"
             ));
         }
         problems

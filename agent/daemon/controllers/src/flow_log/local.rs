@@ -295,6 +295,8 @@ fn to_status(key: &AttachmentKey, address: IpAddr, port: Option<&PodPort>) -> Al
         pod: port.and_then(|port| port.pod.clone()),
         identity: None,
         runtime_id: None,
+        host_ports: Vec::new(),
+        other_interfaces: Vec::new(),
         names: Vec::new(),
     }
 }

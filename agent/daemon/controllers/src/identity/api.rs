@@ -250,6 +250,8 @@ impl NetworkSettings {
 pub(super) struct Endpoint {
     #[serde(rename = "EndpointID", deserialize_with = "lenient")]
     pub(super) id: Option<String>,
+    #[serde(rename = "NetworkID", deserialize_with = "lenient")]
+    pub(super) network_id: String,
     #[serde(rename = "IPAddress", deserialize_with = "lenient")]
     pub(super) ipv4: Option<IpAddr>,
     /// 0 if the endpoint has no address.

@@ -14,6 +14,7 @@ mod containers;
 mod endpoint_names;
 mod engine;
 mod missing_dns;
+mod networks;
 mod observed;
 mod policies;
 
@@ -34,11 +35,12 @@ use weave_reporting::notes::{Notes, ProblemKind};
 use self::containers::{client_networks, health_reports, names};
 use self::endpoint_names::{EndpointNames, Naming};
 use self::engine::{Events, Selection, inspect, list_containers, open_events};
+pub use self::networks::{DockerNetworks, NetworkOptions};
 use self::observed::ObservedContainers;
 pub use super::api::ListedContainer;
 use super::api::{Event, EventAction};
 use super::compose;
-use super::published_ports;
+use super::published_ports::{self, DockerPorts};
 use super::registry::Identities;
 
 /// The shortest and the longest time between two attempts. It grows slowly, because most containers start
@@ -68,6 +70,7 @@ enum AfterEvent {
 pub struct DockerWatch<A, P> {
     pub cni: Arc<Cni<A, P>>,
     pub identities: Identities,
+    pub networks: DockerNetworks,
     pub dns_services: Option<ServiceRegistry>,
     /// `None` if the agent must not ask Docker.
     pub socket: Option<PathBuf>,
@@ -211,7 +214,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         };
 
         let list = list.as_slice();
-        self.record_published_ports(list);
+        self.record_published_ports(list).await;
         // DNS holds a new container's first query until its labels arrive. It needs the networks by then.
         self.report_to_dns(list);
         let endpoint_ids = known.ids();
@@ -277,10 +280,16 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         Ok(())
     }
 
-    fn record_published_ports(&self, list: &[ListedContainer]) {
+    async fn record_published_ports(&self, list: &[ListedContainer]) {
         let mut by_id = BTreeMap::new();
-        for listed in list {
-            let ports = published_ports::read(listed);
+        for listed in list.iter().filter(|listed| listed.ports.iter().any(|port| port.public_port.is_some()))
+        {
+            let mut is_until_restart = listed.network_settings.weave_addresses().next().is_some();
+            for (_, endpoint) in listed.network_settings.by_id() {
+                let options = self.networks.get(&endpoint.network_id).await;
+                is_until_restart &= endpoint.is_of_weave() && !options.leaves_ports_to_docker;
+            }
+            let ports = DockerPorts { ports: published_ports::read(listed), is_until_restart };
             for id in listed.network_settings.endpoint_ids().chain(listed.id.as_deref()) {
                 by_id.insert(id.to_owned(), ports.clone());
             }

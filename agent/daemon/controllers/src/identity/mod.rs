@@ -27,6 +27,7 @@ pub(crate) mod tests;
 mod tracker;
 mod updates;
 
+pub(crate) use published_ports::DockerPorts;
 pub(crate) use registry::LocalContainers;
 pub use registry::{Identities, OwnPods};
 pub(crate) use rules::{LocalContainer, to_pod};

@@ -11,10 +11,11 @@ use tokio::sync::watch;
 use weave_cni_server::descriptions::Runtime;
 use weave_flow_log::End;
 use weave_proto::identity::{ContainerIdentity, IdentityTable};
-use weave_proto::local::cni::AttachmentKey;
+use weave_proto::local::cni::{AttachmentKey, HostPorts, PortMapping};
 use weave_proto::local::status::AllocationStatus;
 use weave_status::answers::policies::PublishedPort;
 
+use super::published_ports::DockerPorts;
 use super::rules::LocalContainer;
 
 /// The workload of each pod that Kubernetes has put on this node, by `namespace/name`.
@@ -37,7 +38,11 @@ pub struct Identities {
     /// The addresses of this node's containers that have an egress policy.
     pub(crate) confined: watch::Sender<BTreeSet<IpAddr>>,
     /// The ports that Docker publishes, by the ID of the container and by that of each of its endpoints.
-    pub(super) published_ports: watch::Sender<BTreeMap<String, BTreeSet<PublishedPort>>>,
+    pub(super) published_ports: watch::Sender<BTreeMap<String, DockerPorts>>,
+    /// The ports that the agent maps, by the container's address.
+    host_ports: watch::Sender<BTreeMap<IpAddr, Vec<PortMapping>>>,
+    /// The interfaces that containers have in other networks, by their host interfaces.
+    pub(crate) other_interfaces: watch::Sender<BTreeMap<String, Vec<String>>>,
     /// The namespaces that have a network policy.
     pub(crate) policy_namespaces: watch::Sender<BTreeSet<String>>,
     /// Docker's containers of Compose projects that are in no network of weave, by ID.
@@ -79,6 +84,8 @@ impl Identities {
             failing: watch::Sender::default(),
             confined: watch::Sender::default(),
             published_ports: watch::Sender::default(),
+            host_ports: watch::Sender::default(),
+            other_interfaces: watch::Sender::default(),
             policy_namespaces: watch::Sender::default(),
             unattached: watch::Sender::default(),
             own_pods: watch::Sender::default(),
@@ -118,7 +125,7 @@ impl Identities {
     }
 
     /// Returns the ports that Docker publishes for a container. Empty if Docker has not listed it.
-    pub(crate) fn published_ports(&self, container: &LocalContainer) -> BTreeSet<PublishedPort> {
+    pub(crate) fn published_ports(&self, container: &LocalContainer) -> DockerPorts {
         let all = self.published_ports.borrow();
         let of_endpoint = container.attached.docker_endpoint_id().and_then(|id| all.get(id));
         // After `weave attach`, a container has no endpoint of weave, and is found by its own ID.
@@ -130,7 +137,26 @@ impl Identities {
     pub fn published_ports_at(&self, address: IpAddr) -> BTreeSet<PublishedPort> {
         let local = self.local.borrow();
         let container = local.values().find(|container| container.attached.port.address == address);
-        container.map(|container| self.published_ports(container)).unwrap_or_default()
+        container.map(|container| self.published_ports(container).ports).unwrap_or_default()
+    }
+
+    /// Records the host ports of all pods for [`Self::describe`].
+    pub(crate) fn set_host_ports(&self, pods: &[HostPorts]) {
+        let by_address =
+            pods.iter().flat_map(|pod| pod.addresses.iter().map(|&address| (address, pod.mappings.clone())));
+        self.host_ports.send_replace(by_address.collect());
+    }
+
+    /// Adds the identity, the host ports and the other networks to an allocation of this node.
+    pub fn describe(&self, allocation: &mut AllocationStatus) {
+        allocation.identity = self.of(allocation);
+        allocation.host_ports =
+            self.host_ports.borrow().get(&allocation.address).cloned().unwrap_or_default();
+        let others = allocation
+            .host_interface
+            .as_ref()
+            .and_then(|name| self.other_interfaces.borrow().get(name).cloned());
+        allocation.other_interfaces = others.unwrap_or_default();
     }
 
     /// Records whether the last request to a runtime's API has failed.

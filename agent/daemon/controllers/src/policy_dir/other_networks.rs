@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use weave_cni_server::other_networks::OtherInterface;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
+use weave_kernel::KernelError;
 use weave_node::policy::PolicyHandle;
 use weave_policy::{
     Action, ClusterState, Compiler, Direction, ObjectName, Peer, Pod, Policy, Tier, ingress_denials,
@@ -16,40 +16,84 @@ use weave_reporting::notes::{Notes, ProblemKind};
 use weave_status::answers::policies::PublishedPort;
 
 use super::summary::first_of;
-use crate::identity::Identities;
+use crate::identity::{DockerPorts, Identities};
 
 /// The time between two checks. A running container can join a network at any time, and the agent gets no
 /// event for that.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Keeps the warning up to date. Never returns.
+/// How many containers without policies are checked per interval, on average. They matter only to commands.
+const CONTAINERS_PER_CHECK: usize = 50;
+
+/// The fix for a container with another network.
+const ONE_NETWORK: &str =
+    "start them again, only in networks of weave without the option works.weave.ports=docker";
+
+/// The names of the containers' other interfaces, by their host interfaces.
+type OtherInterfaces = BTreeMap<String, Vec<String>>;
+
+/// Keeps the warnings and [`Identities::other_interfaces`] up to date. Never returns.
 pub(super) async fn watch<A: AddressAllocator, P: PortManager>(
     cni: &Cni<A, P>,
     engine: &PolicyHandle,
     identities: &Identities,
     notes: &Notes,
 ) {
+    let mut others = OtherInterfaces::new();
+    let mut credit = 0;
     loop {
         weave_os::tick::sleep(CHECK_INTERVAL).await;
         let containers = local_containers(identities);
+        let mut checked =
+            BTreeSet::from_iter(containers.iter().map(|container| container.host_interface.clone()));
+        others.retain(|host_interface, _| checked.contains(host_interface));
         let restricted = engine.read(move |compiler| Restricted::find(compiler, &containers)).await;
         // An engine that has stopped restricts no container.
-        let Restricted { ingress, egress } = restricted.unwrap_or_default();
+        let restricted = restricted.unwrap_or_default();
 
-        notes.set(ProblemKind::ExposedContainers, bypass_warning(cni, &ingress, Direction::Ingress).await);
-        notes.set(ProblemKind::UnconfinedContainers, bypass_warning(cni, &egress, Direction::Egress).await);
+        credit += CONTAINERS_PER_CHECK;
+        if credit >= checked.len() {
+            credit = 0;
+        } else {
+            checked
+                .retain(|name| restricted.ingress.contains_key(name) || restricted.egress.contains_key(name));
+        }
+        match update_interfaces(cni, checked, &mut others).await {
+            Ok(()) => restricted.report(&others, notes),
+            Err(error) => {
+                let warning = format!("cannot check whether containers bypass network policies: {error}");
+                notes.set(ProblemKind::ExposedContainers, Some(warning));
+            }
+        }
+        identities.other_interfaces.send_replace(others.clone());
 
         // The watch of Docker warns if the DNS queries of these containers can bypass their policies.
         let mut confined = local_containers(identities);
-        confined.retain(|container| egress.contains_key(&container.host_interface));
+        confined.retain(|container| restricted.egress.contains_key(&container.host_interface));
         identities.confined.send_replace(confined.iter().map(|container| container.address).collect());
     }
+}
+
+/// Asks the kernel for the other interfaces of the `checked` containers.
+async fn update_interfaces<A: AddressAllocator, P: PortManager>(
+    cni: &Cni<A, P>,
+    checked: BTreeSet<String>,
+    others: &mut OtherInterfaces,
+) -> Result<(), KernelError> {
+    if checked.is_empty() {
+        return Ok(());
+    }
+    for (host_interface, found) in cni.other_interfaces(checked).await? {
+        others.insert(host_interface, found.into_iter().map(|interface| interface.name).collect());
+    }
+    others.retain(|_, names| !names.is_empty());
+    Ok(())
 }
 
 struct Container {
     host_interface: String,
     address: IpAddr,
-    published_ports: BTreeSet<PublishedPort>,
+    published: DockerPorts,
 }
 
 fn local_containers(identities: &Identities) -> Vec<Container> {
@@ -58,7 +102,7 @@ fn local_containers(identities: &Identities) -> Vec<Container> {
         containers.push(Container {
             host_interface: container.attached.port.host_interface.clone(),
             address: container.attached.port.address,
-            published_ports: identities.published_ports(container),
+            published: identities.published_ports(container),
         });
     }
     containers
@@ -73,9 +117,9 @@ struct Bypass {
 
 impl Bypass {
     /// Names the container with its `other_interfaces`, and its published ports.
-    fn describe(&self, other_interfaces: &[OtherInterface]) -> String {
+    fn describe(&self, other_interfaces: &[String]) -> String {
         let container = &self.container;
-        let interfaces = Vec::from_iter(other_interfaces.iter().map(|other| other.name.as_str())).join(", ");
+        let interfaces = other_interfaces.join(", ");
         let ports =
             self.ports.iter().map(|port| format!("{} {}:{}", port.protocol, port.on_node, port.in_container));
         match first_of(&Vec::from_iter(ports)) {
@@ -92,15 +136,20 @@ struct Restricted {
     ingress: BTreeMap<String, Bypass>,
     /// Those with policies for egress.
     egress: BTreeMap<String, Bypass>,
+    /// The containers that lose `docker_gwbridge` at their next start.
+    until_restart: BTreeSet<String>,
 }
 
 impl Restricted {
     fn find(compiler: &Compiler, containers: &[Container]) -> Self {
         let cluster = compiler.cluster();
         let mut found = Self::default();
-        for Container { host_interface, address, published_ports } in containers {
+        for Container { host_interface, address, published } in containers {
             let Some(pod) = compiler.endpoint(*address).pod else { continue };
-            if let Some(bypass) = ingress_bypass(cluster, pod, published_ports) {
+            if published.is_until_restart {
+                found.until_restart.insert(host_interface.clone());
+            }
+            if let Some(bypass) = ingress_bypass(cluster, pod, &published.ports) {
                 found.ingress.insert(host_interface.clone(), bypass);
             }
             if !cluster.policies_of(pod, Direction::Egress).is_empty() {
@@ -109,6 +158,40 @@ impl Restricted {
             }
         }
         found
+    }
+
+    /// Sets or ends the warnings about those of the containers that have `others`.
+    fn report(&self, others: &OtherInterfaces, notes: &Notes) {
+        let list = |bypasses: &BTreeMap<String, Bypass>, is_wanted: &dyn Fn(&str, &Bypass) -> bool| {
+            let wanted = bypasses.iter().filter(|(name, bypass)| is_wanted(name, bypass));
+            let described =
+                Vec::from_iter(wanted.filter_map(|(name, bypass)| Some(bypass.describe(others.get(name)?))));
+            (!described.is_empty()).then(|| described.join("; "))
+        };
+        let will_close =
+            |name: &str, bypass: &Bypass| self.until_restart.contains(name) && !bypass.ports.is_empty();
+
+        let closing = list(&self.ingress, &will_close).map(|containers| {
+            format!(
+                "policies will close published ports when their containers restart and lose docker_gwbridge: {containers}; \
+                 give each port that must stay open an ingress rule for its clients, or one without `from`"
+            )
+        });
+        notes.set(ProblemKind::ClosingPorts, closing);
+        let exposed = list(&self.ingress, &|name, _| !self.until_restart.contains(name)).map(|containers| {
+            format!(
+                "other networks bypass the ingress policies of containers: {containers}; {ONE_NETWORK}, or give a \
+                 container that is meant to be public an ingress rule for its port without `from`"
+            )
+        });
+        notes.set(ProblemKind::ExposedContainers, exposed);
+        let unconfined = list(&self.egress, &|_, _| true).map(|containers| {
+            format!(
+                "containers can bypass their network policies for egress through another network: {containers}; \
+                 {ONE_NETWORK}"
+            )
+        });
+        notes.set(ProblemKind::UnconfinedContainers, unconfined);
     }
 }
 
@@ -134,47 +217,6 @@ fn admits_anyone(policy: &Policy) -> bool {
     let is_anyone = |peer: &Peer| matches!(peer, Peer::Block(block) if block.contains(None));
     let mut accepting = policy.ingress.iter().flatten().filter(|rule| rule.action == Action::Accept);
     accepting.any(|rule| rule.peers.as_ref().is_none_or(|peers| peers.iter().any(is_anyone)))
-}
-
-/// Returns a warning if any of the containers that are `restricted` in a direction has another interface.
-async fn bypass_warning<A: AddressAllocator, P: PortManager>(
-    cni: &Cni<A, P>,
-    restricted: &BTreeMap<String, Bypass>,
-    direction: Direction,
-) -> Option<String> {
-    if restricted.is_empty() {
-        return None;
-    }
-    let interfaces = match cni.other_interfaces(restricted.keys().cloned().collect()).await {
-        Ok(interfaces) => interfaces,
-        Err(error) => {
-            return Some(format!("cannot check whether containers bypass network policies: {error}"));
-        }
-    };
-
-    let mut described = Vec::new();
-    for (host_interface, bypass) in restricted {
-        if let Some(others) = interfaces.get(host_interface)
-            && !others.is_empty()
-        {
-            described.push(bypass.describe(others));
-        }
-    }
-    if described.is_empty() {
-        return None;
-    }
-
-    let containers = described.join("; ");
-    Some(match direction {
-        Direction::Ingress => format!(
-            "published ports or other networks bypass the ingress policies of containers: {containers}; remove them, or give a \
-             container that is meant to be public an ingress rule for its port without `from`"
-        ),
-        Direction::Egress => format!(
-            "containers can bypass their network policies for egress through another network: {containers}; start them \
-             without other networks, and in Docker without published ports"
-        ),
-    })
 }
 
 #[cfg(test)]

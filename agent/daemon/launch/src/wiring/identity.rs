@@ -8,7 +8,7 @@ use tokio::sync::{Notify, watch};
 use weave_api::docker::DockerPlugin;
 use weave_cni_server::Cni;
 use weave_controllers::attachment::adapters::{AllocatorAdapter, NodeAdapter};
-use weave_controllers::identity::docker::DockerWatch;
+use weave_controllers::identity::docker::{DockerNetworks, DockerWatch};
 use weave_controllers::identity::podman::PodmanWatch;
 use weave_controllers::identity::{Identities, IdentityTracker, UpdateRequests, detached, keep_listings};
 use weave_dns::{NameRegistry, ServiceRegistry};
@@ -52,7 +52,7 @@ impl AllocationNamer for NamerAdapter {
             names.describe(allocations);
         }
         for allocation in allocations {
-            allocation.identity = self.identities.of(allocation);
+            self.identities.describe(allocation);
         }
     }
 }
@@ -100,8 +100,10 @@ impl Wiring {
     ) -> Result<()> {
         let run_dir = &settings.paths.run_dir;
         let joined = Arc::new(Notify::new());
+        let networks = DockerNetworks::load(&settings.paths.data_dir, &self.notes);
         let plugin = DockerPlugin::bind(
             Arc::clone(cni),
+            networks.clone(),
             run_dir,
             Arc::clone(&joined),
             settings.dns.docker_api.0.clone(),
@@ -110,6 +112,7 @@ impl Wiring {
         self.spawn_endless("the drivers for Docker", EarlyEnd::Unexpected, plugin);
 
         let docker = DockerWatch {
+            networks,
             cni: Arc::clone(cni),
             identities: self.identities.clone(),
             dns_services: dns_services.clone(),

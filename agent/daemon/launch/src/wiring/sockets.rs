@@ -154,6 +154,7 @@ impl Wiring {
         self.spawn_endless("the table of host ports", EarlyEnd::Unexpected, host_ports.clone().keep());
         Ok(NodeAdapter {
             host_ports,
+            identities: self.identities.clone(),
             identity_updates: None,
             policy_scope: PolicyScope::Pods,
             applied: self.applied.clone(),

@@ -11,6 +11,7 @@ use super::elements::{Element, Set};
 use super::render::SkeletonInputs;
 use super::ruleset::*;
 use super::sources::*;
+use crate::spec::KeptClients;
 
 fn range(first: &str, last: &str) -> AddressRange {
     AddressRange::new(first.parse().unwrap(), last.parse().unwrap()).unwrap()

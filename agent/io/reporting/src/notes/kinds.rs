@@ -159,8 +159,10 @@ kinds! {
         PolicyReferences: Warning,
         /// What the policies refer to cannot be saved.
         UnsavedReferences: Warning,
-        /// Containers that accept no outside host have a published port or another network.
+        /// Containers with policies for ingress have another network, in which no policy applies.
         ExposedContainers: Warning,
+        /// Policies will close a port that Docker still publishes, when its container restarts.
+        ClosingPorts: Warning,
         /// Other peers enforce other policies.
         DifferentPolicies: Warning,
         /// The labels of some containers are unknown or unusable.
@@ -189,6 +191,8 @@ kinds! {
     Some("WeaveHostPorts") => {
         /// The kernel lacks the rules for the host ports of pods.
         HostPorts: Warning,
+        /// Another program has taken a container's published port while the agent was down.
+        UnreservedPorts: Warning,
     }
     Some("WeaveAddresses") => {
         /// The addresses of containers that have ended cannot be freed.

@@ -166,6 +166,8 @@ fn allocation_status(allocation: &Allocation) -> AllocationStatus {
         pod: port.and_then(|port| port.pod.clone()),
         // The agent adds them from its DNS names.
         runtime_id: None,
+        host_ports: Vec::new(),
+        other_interfaces: Vec::new(),
         identity: None,
         names: Vec::new(),
     }

@@ -116,8 +116,7 @@ impl Document<'_> {
 
         self.write_rules(Direction::Ingress, &traffic.ingress);
         if traffic.ingress.is_empty() && !self.cluster.is_kubernetes() {
-            self.lines
-                .push("  # Ports that Docker publishes stay open, because they pass no policy.".to_owned());
+            self.lines.push("  # This also closes its published ports, except to its own node.".to_owned());
         }
         self.write_rules(Direction::Egress, &traffic.egress);
     }

@@ -71,6 +71,6 @@ pub(super) fn check_second_day([node1, node2]: &[Node; 2], policies: &str) -> Re
         let verdict = format!("denied by NetworkPolicy blog/{policy}-observed");
         wait_flow(node1, &format!("--from={project}/web --to=blog/db"), &verdict)?;
     }
-    // The published port gives `web` a path to the outside that no policy can close.
-    wait_warning(&node1.host, "another network: blog/blog-web-1", true)
+    // The published port gives `web` no path around its policy.
+    wait_warning(&node1.host, "another network", false)
 }

@@ -22,7 +22,7 @@ fn body(address: IpAddr, mac: [u8; 6], name: &str) -> Value {
             "com.docker.network.endpoint.name": name,
             "com.docker.network.generic": { "mtu": "1400" },
             "com.docker.network.internal": false,
-            "com.docker.network.portmap": [{ "Port": 80 }],
+            "com.docker.network.portmap": [{ "Proto": 6, "Port": 80 }],
         },
     })
 }
@@ -65,7 +65,7 @@ proptest! {
         prop_assert_eq!((request.requester_mac().unwrap(), request.interface_mac().unwrap()), (Some(mac), mac));
         prop_assert_eq!(request.requester_name(), Some(name.as_str()));
         prop_assert_eq!(request.is_for_ipv6(), address.is_ipv6());
-        prop_assert!(request.publishes_ports() && !request.is_internal());
+        prop_assert!(request.port_bindings().unwrap().len() == 1 && !request.is_internal());
         prop_assert!(Request::parse(&bytes[..=end.index(bytes.len() - 1)]).is_err());
     }
 

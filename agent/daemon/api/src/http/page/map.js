@@ -85,11 +85,9 @@ function emptyReason() {
 /** Says which traffic the picture lacks although the log has no gap. */
 function unseenTraffic() {
   const inner = workloadsOf(flows).filter(({ group }) => !group.isSurroundings);
-  const mayHaveDocker = !inner.length || !inner.every(isOfKubernetes);
   return join([
     hiddenRoutine && `Hidden: ${plural(hiddenRoutine, "flow")} of DNS and probes.`,
     inner.some(isOfKubernetes) && "Clients of a NodePort or load balancer can appear as the node that they used.",
-    mayHaveDocker && "Clients of ports that Docker publishes are not seen, nor is those containers' traffic to the outside.",
   ], " ");
 }
 

@@ -39,7 +39,7 @@ use crate::spec::RoutesSpec;
 
 /// The bit in the mark of a connection that a route applies to.
 pub(crate) const ROUTED_CONNECTION: u32 = packet_path::ROUTED_CONNECTION.mask;
-/// The bridge on which Docker gives containers with published ports a second interface.
+/// The bridge on which Docker gives a container a second interface if Docker itself publishes its ports.
 const DOCKER_GATEWAY_BRIDGE: &str = "docker_gwbridge";
 /// The flag in the state of a connection's first packet: `NF_CT_STATE_BIT(IP_CT_NEW)`.
 const NEW_CONNECTION: [u8; 4] = 8_u32.to_ne_bytes();
