@@ -105,7 +105,7 @@ fn published_port_keeps_its_client_and_follows_policies() {
         ask_tcp(&node, local)?;
         ask_tcp(&web, scene.at(8080))?;
         ask_tcp(&web, (outside, PORT).into())?;
-        Probe::tcp(&client, scene.at(8081)).ensure_refused()?;
+        Probe::tcp(&client, scene.at(8081)).with_control(Probe::tcp(&node, local)).ensure_refused()?;
         let expected = format!("8080->{PORT}/tcp,127.0.0.1:8081->{PORT}/tcp,8080->{PORT}/udp");
         for command in [&["ps"][..], &["ps", "--all"]] {
             let listed = host.weave(command)?;
