@@ -20,6 +20,7 @@ use weave_proto::Cidr;
 use weave_proto::local::cni::{
     AttachmentKey, CniError, DATA_DIR, ErrorCode, MAX_LINE, PortMapping, RUN_DIR, Settings,
 };
+use weave_proto::networks::Network;
 
 use crate::env::is_cni_name;
 use crate::version::{VERSIONS, Version};
@@ -37,6 +38,8 @@ use section::Section;
 pub(crate) struct Conf {
     pub(crate) version: Version,
     pub(crate) network: String,
+    /// The network of podman. `None` for a CNI runtime.
+    pub(crate) member_of: Option<Network>,
     pub(crate) settings: Settings,
     /// The gateway in results of `weave-ipam`. `None` means the node's address on the bridge.
     pub(crate) gateway: Option<IpAddr>,
@@ -131,6 +134,7 @@ pub(crate) fn parse(input: &[u8]) -> Result<Conf, CniError> {
     Ok(Conf {
         version,
         network,
+        member_of: None,
         gateway: ipam.gateway,
         settings: settings(&mut section, &ipam)?,
         delegate: ipam.delegate,

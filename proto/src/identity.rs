@@ -3,13 +3,14 @@
 //! The agent of a container's node derives the identity from what the runtime knows, and lists it as a
 //! [`LabelledContainer`]. An [`IdentityTable`] has those of the whole mesh.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::ipv6::to_ipv4;
+use crate::networks::Membership;
 use crate::peer::directory::Listing;
 use crate::peer::labels::{ContainerLabels, LabelledContainer, NodeLabels};
 use crate::{Ipv6Range, PeerName};
@@ -157,6 +158,10 @@ pub struct IdentityTable {
     /// The containers of this node by their IPv4 addresses. `None` while the identity is pending.
     pub local: BTreeMap<IpAddr, Option<LabelledContainer>>,
     remote: BTreeMap<IpAddr, ListedContainer>,
+    /// The labels with the networks of the containers that have no identity, on any node.
+    pub unlabelled: BTreeMap<IpAddr, ContainerLabels>,
+    /// The other peers that list the networks of all their containers.
+    pub separating_peers: BTreeSet<PeerName>,
 }
 
 impl IdentityTable {
@@ -178,12 +183,28 @@ impl IdentityTable {
         if let Identified::Known(container) = self.of(address) { Some(&container.namespace) } else { None }
     }
 
+    /// Returns the networks of the container at an address. `None` if its node has not listed it.
+    pub fn networks_of(&self, address: IpAddr) -> Option<Membership<'_>> {
+        match self.of(address) {
+            Identified::Known(container) => Some(Membership::from(&container.labels)),
+            Identified::Pending | Identified::Unknown => {
+                self.unlabelled.get(&to_ipv4(self.ipv6, address)).map(Membership::from)
+            }
+        }
+    }
+
     /// Adds the containers of another peer's listing whose addresses that peer owns. A member must not give
     /// an identity to the containers of another.
     pub fn add_listing(&mut self, listing: &Arc<Listing<NodeLabels>>, is_owned: impl Fn(IpAddr) -> bool) {
         for (index, container) in listing.entries.containers.iter().enumerate() {
-            let address = container.address.into();
-            if is_owned(address) {
+            let unlabelled = container.unlabelled_address();
+            let address = unlabelled.unwrap_or(container.address).into();
+            if !is_owned(address) {
+                continue;
+            }
+            if unlabelled.is_some() {
+                self.unlabelled.insert(address, container.labels.clone());
+            } else {
                 self.remote.insert(address, ListedContainer { listing: Arc::clone(listing), index });
             }
         }

@@ -27,6 +27,7 @@ pub mod ipv6;
 pub mod local;
 pub mod name;
 pub mod names;
+pub mod networks;
 pub mod peer;
 pub mod ports;
 mod rate_limit;

@@ -9,6 +9,7 @@
 
 mod runtime;
 
+use std::collections::BTreeSet;
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -41,6 +42,8 @@ pub(super) struct Container {
     pub(super) names: Vec<String>,
     /// The labels that its runtime has for it.
     pub(super) labels: ContainerLabels,
+    /// The keys of those that its image has too, with the same value.
+    pub(super) labels_of_image: BTreeSet<String>,
 }
 
 /// Returns the IDs under which the status lists a container that the node knows by `name`.
@@ -198,5 +201,6 @@ fn bare_namespace(netns: PathBuf) -> io::Result<Container> {
         netns,
         names: Vec::new(),
         labels: ContainerLabels::new(),
+        labels_of_image: BTreeSet::new(),
     })
 }

@@ -159,7 +159,7 @@ impl Settings {
         if self.network.multicast { Some(self.multicast.multicast_rate) } else { None }
     }
 
-    /// Returns whether the agent runs the policy engine for containers. In a locked mesh it does, so that
+    /// Returns whether the agent has a source of policies for containers. In a locked mesh it has, so that
     /// policies need no restart.
     pub const fn has_container_policies(&self) -> bool {
         self.network.policy_dir.is_some() || self.is_locked || self.has_mesh_policies

@@ -4,11 +4,13 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 use weave_cni::log::warn;
 use weave_proto::local::cni::{CniError, ErrorCode};
+use weave_proto::networks;
 
 use super::{CNI_VERSION, NETWORK, unsupported};
 use crate::conf::{self, Conf};
 
 const DNS_ENABLED: &str = "dns_enabled";
+const INTERNAL: &str = "internal";
 const IPAM_OPTIONS: &str = "ipam_options";
 
 /// The options of a network. They are keys of the CNI configuration, too.
@@ -63,7 +65,14 @@ impl Network {
             }
             conf.insert(key, with_number_parsed(value));
         }
-        conf::parse(Value::Object(conf).to_string().as_bytes())
+        let conf = conf::parse(Value::Object(conf).to_string().as_bytes())?;
+        Ok(Conf { member_of: self.identity(), ..conf })
+    }
+
+    /// Returns the network as the agent separates it. podman may name a new network only after `create`.
+    fn identity(&self) -> Option<networks::Network> {
+        let name = self.0.get("name")?.as_str()?.to_owned();
+        Some(networks::Network { name, is_internal: self.0.get(INTERNAL) == Some(&Value::Bool(true)) })
     }
 
     /// Returns the values of `podman network create --opt`.
@@ -93,7 +102,7 @@ fn with_number_parsed(value: Value) -> Value {
 /// Returns whether weave can provide a setting of a new network. Unknown ones must be unset.
 fn is_supported(key: &str, value: &Value) -> bool {
     match key {
-        "name" | "id" | "driver" | "created" | "labels" | "options" | DNS_ENABLED => true,
+        "name" | "id" | "driver" | "created" | "labels" | "options" | DNS_ENABLED | INTERNAL => true,
         // The agent takes the place of podman's own IPAM, but cannot get addresses from a DHCP server.
         IPAM_OPTIONS => value["driver"] != "dhcp",
         _ => is_unset(value),

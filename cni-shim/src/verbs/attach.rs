@@ -80,6 +80,8 @@ fn add_call(
         pod_uid: environment.arg("K8S_POD_UID").map(str::to_owned),
         names: environment.names(),
         labels: environment.labels()?,
+        labels_of_image: Default::default(),
+        member_of: conf.member_of.clone(),
         settings,
         given: lease.map(|lease| lease.given.clone()),
     })

@@ -12,6 +12,7 @@ mod attachment_key;
 mod error;
 mod host_ports;
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
@@ -21,6 +22,7 @@ pub use self::error::{CniError, ErrorCode};
 pub use self::host_ports::{HostPorts, MapPorts, PortMapping, PortProtocol};
 use crate::Cidr;
 pub use crate::name::{mac_from_text, mac_to_text};
+use crate::networks::Network;
 use crate::peer::labels::ContainerLabels;
 
 /// The version of this protocol. It is increased when an old agent could misread a new request.
@@ -130,6 +132,9 @@ pub struct ContainerDescription {
     pub name: Option<String>,
     /// The labels as the runtime has them. They may exceed the limits in [`crate::peer::labels`].
     pub labels: ContainerLabels,
+    /// The keys of those labels that the container's image has too, with the same value.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub of_image: BTreeSet<String>,
 }
 
 /// Attaches a pod.
@@ -154,6 +159,12 @@ pub struct Add {
     /// The container's labels, for network policies without Kubernetes.
     #[serde(default, skip_serializing_if = "ContainerLabels::is_empty")]
     pub labels: ContainerLabels,
+    /// See [`ContainerDescription::of_image`].
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub labels_of_image: BTreeSet<String>,
+    /// The network of podman that the container joins. `None` for the one that all CNI runtimes share.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub member_of: Option<Network>,
     /// The settings in the configuration.
     pub settings: Settings,
     /// The address from a delegated IPAM plugin.

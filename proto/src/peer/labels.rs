@@ -13,6 +13,9 @@ use super::directory::{Content, MAX_NAME_LEN};
 /// The label that puts a container into a namespace.
 pub const NAMESPACE_LABEL: &str = "works.weave.namespace";
 
+/// The namespace in an entry from [`LabelledContainer::unlabelled`]. It has no meaning.
+const UNLABELLED_NAMESPACE: &str = "unlabelled";
+
 /// The most containers in a listing. A bridge has fewer ports.
 pub const MAX_CONTAINERS: usize = 1024;
 /// The most [`NodeLabels::extra_addresses`] in a listing.
@@ -74,6 +77,18 @@ impl Content for NodeLabels {
 }
 
 impl LabelledContainer {
+    /// Returns the entry for a container of which only the networks are known. Its address is in the name, so
+    /// that an agent which does not know such entries ignores it, and keeps treating the container as unlabelled.
+    pub fn unlabelled(address: Ipv4Addr, network_labels: ContainerLabels) -> Self {
+        let (namespace, name) = (UNLABELLED_NAMESPACE.to_owned(), address.to_string());
+        Self { address: Ipv4Addr::UNSPECIFIED, namespace, name, labels: network_labels }
+    }
+
+    /// Returns the container's address, if this is an entry from [`Self::unlabelled`].
+    pub fn unlabelled_address(&self) -> Option<Ipv4Addr> {
+        if self.address.is_unspecified() { self.name.parse().ok() } else { None }
+    }
+
     fn is_valid(&self) -> bool {
         is_valid_namespace(&self.namespace)
             && (1..=MAX_NAME_LEN).contains(&self.name.len())

@@ -85,6 +85,8 @@ impl Features {
     /// Requires encryption with peers that it sees at a public address outside its own subnets, and sends
     /// [`EncryptionTerms`](super::EncryptionTerms) to each neighbour.
     pub const AUTO_ENCRYPT: Self = Self(1 << 24);
+    /// Lists the [`networks`](crate::networks) of all its containers, and separates them.
+    pub const NETWORKS: Self = Self(1 << 25);
 
     /// What every agent has, and sends. Peers refuse a [`Hello`](super::Hello) without these features. Only
     /// that check may test them, because a stored peer keeps the features of its last advertisement.

@@ -110,6 +110,7 @@ impl<'a> Attachments<'a> {
         labels: &[(String, String)],
     ) -> CommandResult<Vec<AllocationStatus>> {
         self.container.labels.extend(labels.iter().cloned());
+        self.container.labels_of_image.retain(|key| labels.iter().all(|(own, _)| own != key));
         let earlier = self.present.clone();
         let mut attached = Vec::new();
         for &choice in wanted {
@@ -127,9 +128,13 @@ impl<'a> Attachments<'a> {
 
     /// Gives the container's labels to these interfaces.
     fn relabel(&self, interfaces: &[AllocationStatus]) -> CommandResult {
-        let Container { names, labels, .. } = &self.container;
+        let Container { names, labels, labels_of_image, .. } = &self.container;
         for interface in interfaces {
-            let description = ContainerDescription { name: names.first().cloned(), labels: labels.clone() };
+            let description = ContainerDescription {
+                name: names.first().cloned(),
+                labels: labels.clone(),
+                of_image: labels_of_image.clone(),
+            };
             let describe = Describe { key: key_of(interface), description };
             perform(self.run_dir, Call::Describe(describe), &[])?;
         }
@@ -143,6 +148,8 @@ impl<'a> Attachments<'a> {
         let key = AttachmentKey { container: self.container.id.clone(), interface: interface.clone() };
         let add = Add {
             pod_uid: None,
+            labels_of_image: self.container.labels_of_image.clone(),
+            member_of: None,
             names: self.container.names.clone(),
             labels: self.container.labels.clone(),
             key: key.clone(),

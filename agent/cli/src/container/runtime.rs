@@ -3,6 +3,7 @@
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::io::{self, ErrorKind, Read};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -14,9 +15,8 @@ use weave_proto::peer::labels::ContainerLabels;
 use super::Container;
 use crate::error::{CommandError, CommandResult};
 
-/// The values that a runtime must print about a container. The labels have a line of their own.
-const INSPECT_FORMAT: &str =
-    "{{.Id}} {{.State.Pid}} {{.Name}} {{.Config.Hostname}}{{println}}{{json .Config.Labels}}";
+/// The values that a runtime must print about a container. The labels and the image have lines of their own.
+const INSPECT_FORMAT: &str = "{{.Id}} {{.State.Pid}} {{.Name}} {{.Config.Hostname}}{{println}}{{json .Config.Labels}}{{println}}{{.Image}}";
 
 /// Time limit for the answer of a runtime. Docker's client waits without end for a daemon that hangs.
 const INSPECT_TIMEOUT: Duration = Duration::from_secs(15);
@@ -48,9 +48,14 @@ pub(super) fn inspect(name: &str, runtimes: &[&str]) -> CommandResult<Container>
         let runtime = runtime.to_owned();
         let miss = match output_within(command, INSPECT_TIMEOUT) {
             Ok(output) => {
+                let answer = String::from_utf8_lossy(&output.stdout);
                 if output.status.success()
-                    && let Some(container) = parse_answer(name, &String::from_utf8_lossy(&output.stdout))?
+                    && let Some(mut container) = parse_answer(name, &answer)?
                 {
+                    // A container of podman may have no image.
+                    if let Some(image) = answer.lines().nth(2).filter(|image| !image.is_empty()) {
+                        container.labels_of_image = inherited_keys(&runtime, image, &container.labels)?;
+                    }
                     return Ok(container);
                 }
                 let stderr = String::from_utf8_lossy(&output.stderr);
@@ -65,6 +70,25 @@ pub(super) fn inspect(name: &str, runtimes: &[&str]) -> CommandResult<Container>
         misses.push(miss);
     }
     Err(not_found(name, &misses))
+}
+
+/// Returns the keys of the labels that a container has from its image. They must not choose its namespace.
+fn inherited_keys(runtime: &str, image: &str, labels: &ContainerLabels) -> CommandResult<BTreeSet<String>> {
+    if labels.is_empty() {
+        return Ok(BTreeSet::new());
+    }
+    let failed = |reason: &dyn std::fmt::Display| {
+        CommandError::failed(format!("cannot read the labels of the image {image} from {runtime}: {reason}"))
+    };
+    let mut command = local_command(runtime);
+    command.args(["image", "inspect", "--format", "{{json .Config}}", "--", image]);
+    let output = output_within(command, INSPECT_TIMEOUT).map_err(|error| failed(&error))?;
+    if !output.status.success() {
+        return Err(failed(&String::from_utf8_lossy(&output.stderr).trim()));
+    }
+    let config: serde_json::Value = serde_json::from_slice(&output.stdout).map_err(|error| failed(&error))?;
+    let inherited = labels.iter().filter(|&(key, value)| config["Labels"][key] == **value);
+    Ok(inherited.map(|(key, _)| key.clone()).collect())
 }
 
 /// Returns the error for a container that no runtime has described. Its message has each runtime's reason.
@@ -88,7 +112,8 @@ fn not_found(name: &str, misses: &[Miss]) -> CommandError {
 /// # Errors
 /// Returns an error if the container is not running, or if its process ID or its labels are malformed.
 fn parse_answer(name: &str, answer: &str) -> CommandResult<Option<Container>> {
-    let (first_line, labels) = answer.split_once('\n').unwrap_or((answer, ""));
+    let mut lines = answer.lines();
+    let (first_line, labels) = (lines.next().unwrap_or_default(), lines.next().unwrap_or_default());
     let mut words = first_line.split_whitespace();
     let (Some(id), Some(process_id)) = (words.next(), words.next()) else { return Ok(None) };
     let process_id = parse_running_process(name, process_id)?;
@@ -100,6 +125,7 @@ fn parse_answer(name: &str, answer: &str) -> CommandResult<Option<Container>> {
         netns: namespace_of_process(process_id),
         names: dns_names(container_name, host_name),
         labels: parse_labels(name, labels)?,
+        labels_of_image: BTreeSet::new(),
     }))
 }
 
@@ -136,8 +162,13 @@ fn dns_names(container_name: &str, host_name: Option<&str>) -> Vec<String> {
 }
 
 fn inspect_command(runtime: &str, name: &str) -> Command {
-    let mut command = Command::new(runtime);
+    let mut command = local_command(runtime);
     command.args(["container", "inspect", "--format", INSPECT_FORMAT, "--", name]);
+    command
+}
+
+fn local_command(runtime: &str) -> Command {
+    let mut command = Command::new(runtime);
     // Ask the runtime of this machine, because the process ID of a remote container would be useless.
     command.env_remove("DOCKER_HOST").env_remove("CONTAINER_HOST").env_remove("CONTAINER_CONNECTION");
     command.env("DOCKER_CONTEXT", "default");

@@ -21,7 +21,7 @@ const NEEDS_LOOKUP: &str = "The pod must get the address from a trusted resolver
 /// A verdict, and what a lookup would change about it.
 pub(crate) struct Judgement<'a> {
     pub(crate) verdict: Verdict<'a>,
-    /// A sentence that names the lookup on which the connection depends. `None` if it depends on none.
+    /// Names the lookup on which the connection depends, or says how to allow one between separate networks.
     pub(crate) hint: Option<String>,
     /// The verdict is a denial, but the pod may have made that lookup.
     pub(crate) is_uncertain: bool,
@@ -33,11 +33,15 @@ pub(crate) fn judge<'a>(
     resolved: &Resolved,
     connection: &Connection<'_>,
 ) -> Judgement<'a> {
-    if connection.destination.names.is_empty() {
+    let mut judgement = if connection.destination.names.is_empty() {
         judge_address(cluster, resolved, connection)
     } else {
         judge_name(cluster, connection)
-    }
+    };
+    let remedies = judgement.verdict.separations().map(|reason| reason.remedy().to_owned());
+    let hints = Vec::from_iter(judgement.hint.take().into_iter().chain(remedies)).join(" ");
+    judgement.hint = Some(hints).filter(|hints| !hints.is_empty());
+    judgement
 }
 
 fn judge_name<'a>(cluster: &'a ClusterState, connection: &Connection<'_>) -> Judgement<'a> {

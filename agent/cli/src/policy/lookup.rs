@@ -65,7 +65,7 @@ pub(super) fn resolve_end(resolver: &Resolver<'_>, text: &str) -> CommandResult<
 
     let cluster = request_named(resolver.agent, &[name])?.cluster;
     // In Kubernetes, the policies know all qualified names.
-    if cluster.policies.is_empty() || (is_kubernetes(&cluster) && is_qualified(name)) {
+    if cluster.allows_everything() || (is_kubernetes(&cluster) && is_qualified(name)) {
         return Ok(end);
     }
     if end.find_pod(&cluster)?.is_some() {
@@ -96,7 +96,7 @@ pub(super) fn resolve_destination(
 fn resolve_for_sender(resolver: &Resolver<'_>, from: &EndRef, text: &str) -> CommandResult<Option<EndRef>> {
     let name = resolver.resolve_spelling(text);
     let cluster = request_named(resolver.agent, &[&from.to_string()])?.cluster;
-    if !is_short(&name) || is_kubernetes(&cluster) || cluster.policies.is_empty() {
+    if !is_short(&name) || is_kubernetes(&cluster) || cluster.allows_everything() {
         return Ok(None);
     }
     let Some(sender) = from.find_pod(&cluster)? else { return Ok(None) };
@@ -143,7 +143,7 @@ pub(super) fn pod_name(resolver: &Resolver<'_>, text: &str) -> CommandResult<Obj
         return Ok(pod.object_name());
     }
 
-    let has_policies = !cluster.policies.is_empty();
+    let has_policies = !cluster.allows_everything();
     if let Some(found) = resolver.replicas(text)?.first() {
         // Without policies, the agent does not watch the pods of Kubernetes.
         if !has_policies {

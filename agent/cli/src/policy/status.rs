@@ -44,14 +44,14 @@ fn show_node(
     terminal: &mut Terminal<'_>,
 ) -> CommandResult {
     let mut cluster = agent.policies(PodSelection::Local)?.cluster;
-    if cluster.policies.is_empty() {
+    if cluster.allows_everything() {
         add_attached_pods(&mut cluster, status);
     }
     if output.json {
         return terminal.print_json(&node_document(&cluster, status));
     }
 
-    let text = if cluster.policies.is_empty() {
+    let text = if cluster.allows_everything() {
         format!("{NO_POLICIES}\n")
     } else {
         node_text(&cluster, status, terminal.screen())
@@ -67,7 +67,7 @@ fn show_pod(
 ) -> CommandResult {
     let PolicyObjects { mut cluster, connectivity: from_agent, resolved, .. } =
         agent.policies(PodSelection::Connectivity(name.to_string()))?;
-    if cluster.policies.is_empty() {
+    if cluster.allows_everything() {
         add_bare_pod(&mut cluster, &name.to_string());
     }
     let pod = cluster.pods.get(name).ok_or_else(|| CommandError::usage(format!("{name} has just ended")))?;
@@ -78,7 +78,7 @@ fn show_pod(
         return terminal.print_json(&pod_document(&cluster, pod, connectivity, resolutions));
     }
 
-    let mut text = if cluster.policies.is_empty() {
+    let mut text = if cluster.allows_everything() {
         format!("{NO_POLICIES}\n")
     } else {
         pod_text(&cluster, pod, connectivity)

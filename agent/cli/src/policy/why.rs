@@ -38,7 +38,7 @@ pub(crate) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Terminal<'
 
     let route = inquiry.route()?;
     let PolicyObjects { mut cluster, resolved, .. } = inquiry.request_objects()?;
-    if cluster.policies.is_empty() {
+    if cluster.allows_everything() {
         // The agent knows no pods then, so it cannot look up the names.
         return inquiry.print_no_policies(route.as_ref(), terminal);
     }

@@ -21,7 +21,7 @@ pub(super) struct PolicyVerdict {
     pub(super) decision: PolicyDecision,
     pub(super) egress: String,
     pub(super) ingress: String,
-    /// The DNS lookup that would allow the connection.
+    /// The DNS lookup or the change of networks that would allow the connection.
     pub(super) hint: Option<String>,
 }
 
@@ -33,7 +33,7 @@ pub(super) enum PolicyDecision {
     Denied,
 }
 
-/// Returns the decisions of the network policies. `None` if there are no policies.
+/// Returns the decisions of the network policies. `None` if there are no policies and no separate networks.
 ///
 /// # Errors
 /// Returns an error if the agent may have policies, but has not sent them.
@@ -50,7 +50,7 @@ pub(super) fn evaluate(
     let Some(PolicyObjects { mut cluster, resolved, .. }) = agent.enforced_policies(pods)? else {
         return Ok(None);
     };
-    if cluster.policies.is_empty() {
+    if cluster.allows_everything() {
         return Ok(None);
     }
 

@@ -129,6 +129,7 @@ fn features(settings: &Settings, has_tun: bool) -> Features {
         (settings.network.ipv6_prefix.is_some(), Features::IPV6),
         (dns_domain(settings).as_deref() == Some(DEFAULT_DOMAIN), Features::DEFAULT_DOMAIN),
         (settings.kubernetes.is_outside(), Features::OUTSIDE),
+        (!settings.kubernetes.kubernetes, Features::NETWORKS),
     ] {
         if has {
             features = features.with(feature);

@@ -24,6 +24,7 @@ use super::add_plan::{AddPlan, InterfacePlan};
 use super::attachments::{Attachment, AttachmentKind};
 use super::device::{MAX_NAME_ATTEMPTS, find_device};
 use super::forwarding::{Forwarding, wait_for_forwarding, wait_for_local_route};
+use super::networks::network_to_store;
 use super::plan;
 use super::pod::{PodNetns, add_dns_route, add_ipv6, add_multicast_routes, configure};
 use super::server::ShimConnection;
@@ -210,7 +211,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     }
 
     /// Assigns an address, or takes that of the other IPAM plugin. Stores it together with the port, after
-    /// the description.
+    /// the description and the network.
     async fn assign_address(
         &self,
         plan: &AddPlan<'_>,
@@ -221,6 +222,10 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         if let Some(description) = self.description_of(plan.add).await? {
             created.may_have_file = true;
             self.store_description(key, description).await?;
+        }
+        if let Some(network) = network_to_store(plan.add) {
+            created.may_have_file = true;
+            self.store_network(key, network).await?;
         }
 
         let Some(given) = &plan.add.given else {
@@ -233,10 +238,12 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 
         let port = port.at(given.address);
         created.may_have_file = true;
-        let description = self.read_attachment(key).await.and_then(|attachment| attachment.description);
+        let earlier = self.read_attachment(key).await;
+        let (description, member_of) =
+            earlier.map(|file| (file.description, file.member_of)).unwrap_or_default();
         let kind = AttachmentKind::ExternalPod { network: plan.add.network.clone(), port: port.clone() };
         let attachment = Attachment::new(key.clone(), plan.add.begun.clone(), kind);
-        self.write_attachment(Attachment { description, ..attachment }).await?;
+        self.write_attachment(Attachment { description, member_of, ..attachment }).await?;
         Ok(port)
     }
 }

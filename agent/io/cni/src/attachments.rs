@@ -12,6 +12,7 @@ use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 use weave_proto::local::cni::{AttachmentKey, BootTime, ContainerDescription, HostPorts, PodPort};
+use weave_proto::networks::Network;
 
 pub use self::files::{AttachmentFiles, FileError};
 use super::docker_names::{self, container_name, has_endpoint_id, is_endpoint};
@@ -29,6 +30,8 @@ pub struct Attachment {
     pub(crate) description: Option<ContainerDescription>,
     /// `None` unless the agent maps ports of the node to the container.
     pub(crate) host_ports: Option<HostPorts>,
+    /// The network of Docker or podman. `None` for other runtimes, and if an older agent has attached the container.
+    pub(crate) member_of: Option<Network>,
 }
 
 /// Why an attachment needs a file.
@@ -40,7 +43,7 @@ pub(crate) enum AttachmentKind {
     AddressOnly { network: String },
     /// An endpoint of Docker. The allocator has its port.
     Endpoint(Endpoint),
-    /// A container with a name, labels or host ports. The allocator has everything else.
+    /// A container with a name, labels, a network of podman or host ports. The allocator has everything else.
     DescriptionOnly,
 }
 
@@ -69,7 +72,7 @@ pub(crate) struct JoinedEndpoint {
 
 impl Attachment {
     pub(crate) const fn new(key: AttachmentKey, begun: BootTime, kind: AttachmentKind) -> Self {
-        Self { key, begun, kind, description: None, host_ports: None }
+        Self { key, begun, kind, description: None, host_ports: None, member_of: None }
     }
 
     /// Returns the port of a pod whose address another IPAM plugin assigned.
@@ -106,6 +109,11 @@ impl Attachment {
     pub(crate) const fn joined(&self) -> Option<&JoinedEndpoint> {
         let AttachmentKind::Endpoint(endpoint) = &self.kind else { return None };
         endpoint.joined.as_ref()
+    }
+
+    /// Returns the path of the network namespace that an endpoint has joined.
+    pub(crate) fn sandbox(&self) -> Option<&str> {
+        self.joined()?.sandbox.as_deref()
     }
 
     /// Returns whether this endpoint has its own interface in the network namespace at the path `sandbox`.
@@ -149,6 +157,8 @@ struct StoredAttachment {
     joined: Option<JoinedEndpoint>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     host_ports: Option<HostPorts>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    member_of: Option<Network>,
 }
 
 /// Stores `None` as `""`, because released versions require a string.
@@ -170,8 +180,17 @@ mod none_as_empty {
 
 impl From<StoredAttachment> for Attachment {
     fn from(stored: StoredAttachment) -> Self {
-        let StoredAttachment { key, network, begun, port, has_ipv6, description, joined, host_ports } =
-            stored;
+        let StoredAttachment {
+            key,
+            network,
+            begun,
+            port,
+            has_ipv6,
+            description,
+            joined,
+            host_ports,
+            member_of,
+        } = stored;
         // Only an external pod has its port in the file. A description has no network and has joined nothing.
         // The two other kinds differ by their keys.
         let kind = match port {
@@ -180,7 +199,7 @@ impl From<StoredAttachment> for Attachment {
             None if is_endpoint(&key) => AttachmentKind::Endpoint(Endpoint { has_ipv6, joined }),
             None => AttachmentKind::AddressOnly { network },
         };
-        Self { key, begun, kind, description, host_ports }
+        Self { key, begun, kind, description, host_ports, member_of }
     }
 }
 
@@ -195,6 +214,7 @@ impl From<Attachment> for StoredAttachment {
             begun: attachment.begun,
             description: attachment.description,
             host_ports: attachment.host_ports,
+            member_of: attachment.member_of,
         }
     }
 }

@@ -7,9 +7,11 @@
 use std::collections::BTreeMap;
 
 use weave_proto::local::cni::{Add, AttachmentKey, CniError, ContainerDescription, ErrorCode, PodPort};
+use weave_proto::networks::Network;
 
 use super::attachments::{Attachment, AttachmentKind, FileError};
 use super::docker_names::{endpoint_id, is_endpoint};
+use super::networks::add_networks;
 use super::{AddressAllocator, Cni, PortManager, is_attached_interface};
 
 /// The number of hexadecimal digits in the ID of a container of podman.
@@ -26,6 +28,8 @@ pub struct AttachedContainer {
     pub description: Option<ContainerDescription>,
     /// True if Docker has removed the interface that this endpoint shared with another network.
     pub has_lost_interface: bool,
+    /// The container's networks, first that of this interface. Empty if they are unknown.
+    pub networks: Vec<Network>,
 }
 
 /// What has attached a container.
@@ -92,7 +96,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let lost: Vec<_> =
             all.iter().filter(|file| file.has_lost_interface(&all)).map(|file| file.key.clone()).collect();
         let mut descriptions = BTreeMap::new();
-        for Attachment { key, kind, description, .. } in all {
+        for Attachment { key, kind, description, .. } in all.iter().cloned() {
             if let AttachmentKind::ExternalPod { port, .. } = kind {
                 ports.insert(key.clone(), port);
             }
@@ -105,8 +109,15 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         for (key, port) in ports {
             let description = descriptions.remove(&key);
             let has_lost_interface = lost.contains(&key);
-            containers.push(AttachedContainer { key, port, description, has_lost_interface });
+            containers.push(AttachedContainer {
+                key,
+                port,
+                description,
+                has_lost_interface,
+                networks: Vec::new(),
+            });
         }
+        add_networks(&mut containers, all.iter());
         Ok(containers)
     }
 
@@ -151,7 +162,11 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         if !needs_name && add.labels.is_empty() {
             return Ok(None);
         }
-        Ok(Some(ContainerDescription { name: add.names.first().cloned(), labels: add.labels.clone() }))
+        Ok(Some(ContainerDescription {
+            name: add.names.first().cloned(),
+            labels: add.labels.clone(),
+            of_image: add.labels_of_image.clone(),
+        }))
     }
 
     /// Writes a description to the attachment's file. The caller holds the attachment's lock.

@@ -17,6 +17,7 @@ use std::net::IpAddr;
 use weave_ipam::{Allocation, PortPlan};
 use weave_proto::Names;
 use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode, PodPort};
+use weave_proto::networks::Network;
 
 pub use self::names::ContainerNames;
 use super::attachments::{Attachment, AttachmentKind, Endpoint, FileError, JoinedEndpoint};
@@ -103,7 +104,13 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// # Errors
     /// Returns an error if the bridge is not ready, the address is not this endpoint's, or the kernel
     /// refuses. The address is freed only if the creation of a new port has failed.
-    pub async fn create_endpoint(&self, id: &str, address: IpAddr, mac: [u8; 6]) -> Result<(), CniError> {
+    pub async fn create_endpoint(
+        &self,
+        id: &str,
+        address: IpAddr,
+        mac: [u8; 6],
+        network: Network,
+    ) -> Result<(), CniError> {
         let (bridge, _) = self.ready_bridge().await?;
         let key = key_of(mac);
         let _lock = self.locks.lock(&key).await;
@@ -112,6 +119,10 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             return Err(failed(format!("weave has not assigned {address} to this container")));
         };
 
+        if allocation.port.is_none() {
+            // A port without a network would be a member of all.
+            self.store_network(&key, network).await?;
+        }
         match allocation.port {
             // Docker repeats a request if the agent has restarted meanwhile.
             Some(port) if has_endpoint_id(&port, id) => self.ports.attach(port, None).await.map_err(failed),

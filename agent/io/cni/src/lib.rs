@@ -68,6 +68,7 @@ mod host_ports;
 mod ipam;
 mod locks;
 mod neighbours;
+mod networks;
 pub mod other_networks;
 pub mod pending_dels;
 mod plan;

@@ -7,7 +7,7 @@
 //! ```
 //! A *listing* is one peer's part of the directory.
 //! Each node answers from its own copy of the directory. So a query never waits for another node.
-//! The answer depends on the client's namespace, such as its project of Compose: `scope.rs` has the rule.
+//! The answer depends on the client's networks and its namespace: `scope.rs` has the rule.
 
 mod client;
 mod domain;
@@ -33,7 +33,7 @@ pub use host::{EntryChange, HostDns, ROUTING_MARKER, set_resolv_conf_entry};
 pub use namespaces::name_in_several_namespaces;
 pub use node_names::{NodeNames, node_name, node_names};
 pub use registry::NameRegistry;
-pub use scope::{ClientNetworks, HOST_NAME_SUFFIX};
+pub use scope::HOST_NAME_SUFFIX;
 pub use server::{Network, Server, ServerInputs};
 pub use service_registry::ServiceRegistry;
 pub use services::is_metadata;

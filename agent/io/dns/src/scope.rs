@@ -1,17 +1,18 @@
 //! Decides which addresses a name has for one client. It has no I/O and no clock.
 //!
-//! The first of these meanings that a name has counts:
+//! A *short name* means only containers that share a network with the client, by their addresses in these networks,
+//! and the addresses of `weave dns-add`. The first of these meanings that a name has counts:
 //!
 //! 1. a [service](crate::services) of the client's own namespace, even if it has no address now
 //! 2. the host name of a container in that namespace, or else all containers and addresses with that name
-//! 3. `NAME.NAMESPACE`
+//! 3. `NAME.NAMESPACE`, in any network
 //! 4. `HOST.node`
 //! 5. the container whose ID begins with these twelve digits, which are also its default host name
 //!
 //! A name with dots that lacks the domain can be an outside name, so it has a narrower rule:
 //! [`Scope::resolve_outside_domain`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use weave_proto::identity::{DEFAULT_NAMESPACE, Identified, IdentityTable};
@@ -32,9 +33,6 @@ const DEFAULT_NETWORK_SUFFIX: &str = "_default";
 /// from all others.
 const COMMON_DOMAINS: [&str; 10] = ["ai", "app", "co", "com", "dev", "edu", "gov", "io", "net", "org"];
 
-/// The names of the networks of weave that each container of Docker on this node is in, by its addresses.
-pub type ClientNetworks = BTreeMap<IpAddr, BTreeSet<String>>;
-
 /// The names of the mesh as one client sees them.
 pub(crate) struct Scope<'a> {
     pub(crate) client: IpAddr,
@@ -42,7 +40,8 @@ pub(crate) struct Scope<'a> {
     pub(crate) listings: &'a [&'a Listing],
     pub(crate) identities: &'a IdentityTable,
     pub(crate) services: &'a Services,
-    pub(crate) networks: &'a ClientNetworks,
+    /// Whether a policy lets the client out of its internal networks.
+    pub(crate) is_allowed_outside: bool,
     pub(crate) nodes: &'a NodeNames,
     /// Whether the agent has just started, so that listings of other peers may be missing.
     pub(crate) is_starting: bool,
@@ -52,6 +51,15 @@ pub(crate) struct Scope<'a> {
 struct Holder {
     address: IpAddr,
     namespace: String,
+    /// Whether the client shares the network of this address.
+    is_visible: bool,
+}
+
+/// Which containers a lookup finds.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reach {
+    SharedNetworks,
+    AllNetworks,
 }
 
 /// What a name of the mesh means. A lookup ends at the first meaning that it finds.
@@ -80,9 +88,13 @@ impl Meaning {
 impl Scope<'_> {
     /// Resolves a name that is relative to the containers' domain. `None` if the mesh does not have it.
     pub(crate) fn resolve_in_domain(&self, name: &str) -> Option<Meaning> {
-        let own = self.client_project().and_then(|namespace| self.by_service(name, &namespace));
+        let own = self
+            .client_project()
+            .and_then(|namespace| self.by_service(name, &namespace, Reach::SharedNetworks));
         own.or_else(|| self.by_host_name(name))
-            .or_else(|| Meaning::from_addresses(self.addresses_in_all_namespaces(name)))
+            .or_else(|| {
+                Meaning::from_addresses(self.addresses_in_all_namespaces(name, Reach::SharedNetworks))
+            })
             .or_else(|| self.by_qualified_name(name))
             .or_else(|| self.by_id(name))
     }
@@ -100,15 +112,15 @@ impl Scope<'_> {
     }
 
     /// Looks up a service of a namespace, whether it runs or not.
-    fn by_service(&self, name: &str, namespace: &str) -> Option<Meaning> {
-        if let Some(running) = Meaning::from_addresses(addresses_in(self.holders(name), namespace)) {
+    fn by_service(&self, name: &str, namespace: &str, reach: Reach) -> Option<Meaning> {
+        if let Some(running) = Meaning::from_addresses(addresses_in(self.holders(name), namespace, reach)) {
             return Some(running);
         }
         if !self.services.contains(name, namespace) && !self.is_announced(name, namespace) {
             return None;
         }
         // With `weave dns-add`, the operator can name a successor for a service that has left the namespace.
-        let successors = self.addresses_in_all_namespaces(&format!("{name}.{namespace}"));
+        let successors = self.addresses_in_all_namespaces(&format!("{name}.{namespace}"), Reach::AllNetworks);
         Some(Meaning::from_addresses(successors).unwrap_or(Meaning::ServiceDown))
     }
 
@@ -127,12 +139,20 @@ impl Scope<'_> {
         Some(Meaning::Addresses(addresses))
     }
 
-    /// Looks up `NAME.NETWORK` in the client's namespace, if the client is in that network. Both parts may
-    /// have dots.
+    /// Looks up `NAME.NETWORK`, if the client is in that network. Both parts may have dots.
     fn by_name_and_network(&self, name: &str) -> Option<Meaning> {
-        self.networks.get(&self.client)?.iter().find_map(|network| {
+        self.identities.networks_of(self.client)?.names.into_iter().find_map(|network| {
             let first = name.strip_suffix(network.to_ascii_lowercase().as_str())?.strip_suffix('.')?;
-            self.by_host_name(first).or_else(|| self.by_container_name(first))
+            let found = self.by_host_name(first).or_else(|| self.by_container_name(first)).or_else(|| {
+                Meaning::from_addresses(self.addresses_in_all_namespaces(first, Reach::SharedNetworks))
+            });
+            let mut addresses = found?.into_addresses();
+            addresses.retain(|&address| {
+                self.identities
+                    .networks_of(address)
+                    .is_some_and(|it| it.of_address.is_none_or(|own| own == network))
+            });
+            Meaning::from_addresses(addresses)
         })
     }
 
@@ -140,7 +160,7 @@ impl Scope<'_> {
     fn by_qualified_name(&self, name: &str) -> Option<Meaning> {
         let (first, last) = name.rsplit_once('.')?;
         // The client may use the name of a Compose project. Its namespace has hyphens for the underscores.
-        let service = self.by_service(first, &last.replace('_', "-"));
+        let service = self.by_service(first, &last.replace('_', "-"), Reach::AllNetworks);
         if service.is_some() || last != NODES {
             return service;
         }
@@ -167,16 +187,23 @@ impl Scope<'_> {
         if id.len() != CONTAINER_LEN || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return None;
         }
-        let entries = self.listings.iter().flat_map(|listing| &listing.entries.names);
-        Meaning::from_addresses(
-            entries.filter(|entry| entry.container == id).map(|entry| entry.address).collect(),
-        )
+        let mut addresses = BTreeSet::new();
+        for listing in self.listings {
+            let entries = listing.entries.names.iter().filter(|entry| entry.container == id);
+            addresses
+                .extend(entries.filter(|entry| self.is_visible(listing, entry)).map(|entry| entry.address));
+        }
+        Meaning::from_addresses(addresses)
     }
 
     /// Returns whether the addresses of a name depend on something that the agent expects to learn in a
     /// moment.
     pub(crate) fn must_wait(&self, name: &str) -> bool {
         let name = name.strip_suffix(PODMAN_SUFFIX).unwrap_or(name);
+        // Until the agent has read its containers, the client may be in any network, even an internal one.
+        if self.identities.is_starting || self.awaits_networks_of(name) {
+            return true;
+        }
         match self.identities.of(self.client) {
             Identified::Pending => self.depends_on_client_namespace(name),
             Identified::Unknown => {
@@ -225,7 +252,7 @@ impl Scope<'_> {
     /// Returns true if the client has a project, and the name has no address there.
     fn is_missing_in_own_namespace(&self, name: &str) -> bool {
         let Some(namespace) = self.client_project() else { return false };
-        matches!(self.by_service(name, &namespace), None | Some(Meaning::ServiceDown))
+        matches!(self.by_service(name, &namespace, Reach::AllNetworks), None | Some(Meaning::ServiceDown))
     }
 
     /// Returns the client's namespace unless it is `default`, which has no services.
@@ -277,14 +304,51 @@ impl Scope<'_> {
             return BTreeSet::new();
         }
         match self.client_namespace() {
-            Some(namespace) => addresses_in(holders, &namespace),
+            Some(namespace) => addresses_in(holders, &namespace, Reach::SharedNetworks),
             None => BTreeSet::new(),
         }
     }
 
-    fn addresses_in_all_namespaces(&self, name: &str) -> BTreeSet<IpAddr> {
-        let entries = self.listings.iter().flat_map(|listing| listing.entries.named(name));
-        entries.filter(|entry| !is_metadata(entry)).map(|entry| entry.address).collect()
+    fn addresses_in_all_namespaces(&self, name: &str, reach: Reach) -> BTreeSet<IpAddr> {
+        let mut addresses = BTreeSet::new();
+        for listing in self.listings {
+            let entries = listing.entries.named(name).filter(|entry| !is_metadata(entry));
+            let found =
+                entries.filter(|entry| reach == Reach::AllNetworks || self.is_visible(listing, entry));
+            addresses.extend(found.map(|entry| entry.address));
+        }
+        addresses
+    }
+
+    /// Returns whether the address of an entry is in a network of the client, or belongs to no container. A node
+    /// is in all networks, and so is a container of an older agent.
+    fn is_visible(&self, listing: &Listing, entry: &NameEntry) -> bool {
+        let Some(client) = self.identities.networks_of(self.client) else { return true };
+        if entry.container.is_empty() {
+            return true;
+        }
+        match self.identities.networks_of(entry.address) {
+            Some(holder) => holder.of_address.is_none_or(|network| client.is_in(network)),
+            None => !self.identities.separating_peers.contains(&listing.owner),
+        }
+    }
+
+    /// Returns whether the client would get no address only because a name has arrived before its networks.
+    fn awaits_networks_of(&self, name: &str) -> bool {
+        let is_early = |listing: &&Listing| {
+            let mut entries = listing.entries.named(name).filter(|entry| !is_metadata(entry));
+            entries.any(|entry| {
+                self.identities.networks_of(entry.address).is_none() && !self.is_visible(listing, entry)
+            })
+        };
+        self.listings.iter().any(is_early)
+            && self.addresses_in_all_namespaces(name, Reach::SharedNetworks).is_empty()
+    }
+
+    /// Returns whether the client's queries must not leave the mesh, because it has only internal networks.
+    pub(crate) fn is_confined(&self) -> bool {
+        !self.is_allowed_outside
+            && self.identities.networks_of(self.client).is_some_and(|client| client.is_internal)
     }
 
     fn has_holder(&self, name: &str) -> bool {
@@ -294,10 +358,14 @@ impl Scope<'_> {
     /// Returns the addresses of a name whose namespaces are known, each with its namespace.
     fn holders(&self, name: &str) -> Vec<Holder> {
         let mut holders = Vec::new();
-        for Listing { entries, .. } in self.listings {
-            for entry in entries.named(name) {
-                if let Some(namespace) = namespace_of(entry, entries, self.identities) {
-                    holders.push(Holder { address: entry.address, namespace });
+        for listing in self.listings {
+            for entry in listing.entries.named(name) {
+                if let Some(namespace) = namespace_of(entry, &listing.entries, self.identities) {
+                    holders.push(Holder {
+                        address: entry.address,
+                        namespace,
+                        is_visible: self.is_visible(listing, entry),
+                    });
                 }
             }
         }
@@ -305,8 +373,9 @@ impl Scope<'_> {
     }
 }
 
-fn addresses_in(holders: Vec<Holder>, namespace: &str) -> BTreeSet<IpAddr> {
-    holders.into_iter().filter(|holder| holder.namespace == namespace).map(|holder| holder.address).collect()
+fn addresses_in(holders: Vec<Holder>, namespace: &str, reach: Reach) -> BTreeSet<IpAddr> {
+    let found = holders.into_iter().filter(|holder| holder.is_visible || reach == Reach::AllNetworks);
+    found.filter(|holder| holder.namespace == namespace).map(|holder| holder.address).collect()
 }
 
 #[cfg(test)]

@@ -229,7 +229,7 @@ impl Server {
             listings: &self.live_listings(&directory),
             identities: &identities.borrow(),
             services: &services.known(),
-            networks: &services.networks(),
+            is_allowed_outside: services.is_allowed_outside(client),
             nodes: &nodes.borrow(),
             is_starting: self.started.elapsed() < LISTINGS_TIMEOUT,
         };

@@ -1,10 +1,11 @@
 //! Keeps the known [services](crate::services) up to date, in memory and in a file.
 //!
 //! The registry also has what the container runtime reports about this node's services: the
-//! [health] of their replicas, and in which networks the containers are. A *listing* is one peer's part of
+//! [health] of their replicas. A *listing* is one peer's part of
 //! the directory.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -17,7 +18,6 @@ use weave_reporting::notes::Notes;
 use weave_state_files::data_dir::{DNS_SERVICES, DataFile, json};
 
 use crate::health::{self, HealthReport};
-use crate::scope::ClientNetworks;
 use crate::services::Services;
 
 /// The minimum interval between two writes, and the time until a failed one is repeated.
@@ -35,8 +35,7 @@ const SECONDS_PER_DAY: u64 = 24 * 3600;
 #[derive(Debug, Clone)]
 pub struct ServiceRegistry {
     services: watch::Sender<Services>,
-    /// Not saved, because a starting agent asks Docker.
-    networks: watch::Sender<ClientNetworks>,
+    allowed_outside: watch::Sender<BTreeSet<IpAddr>>,
     /// The health of this node's containers, by the name of their runtime.
     health: watch::Sender<BTreeMap<&'static str, Vec<HealthReport>>>,
     file: DataFile,
@@ -50,24 +49,19 @@ impl ServiceRegistry {
         let services = file.load(json).unwrap_or_default();
         Self {
             services: watch::Sender::new(services),
-            networks: watch::Sender::default(),
+            allowed_outside: watch::Sender::default(),
             health: watch::Sender::default(),
             file,
         }
     }
 
-    /// Notes that a namespace has a service, which may not have started yet.
-    pub fn add(&self, name: &str, namespace: &str) {
-        self.services.send_if_modified(|services| services.add_local(name, namespace, today()));
+    /// Replaces the containers of internal networks that a policy lets out. Only these may resolve outside names.
+    pub fn set_allowed_outside(&self, addresses: BTreeSet<IpAddr>) {
+        self.allowed_outside.send_replace(addresses);
     }
 
-    /// Replaces the networks by which containers can ask for a service, as `NAME.NETWORK`.
-    pub fn set_networks(&self, networks: ClientNetworks) {
-        self.networks.send_replace(networks);
-    }
-
-    pub(crate) fn networks(&self) -> watch::Ref<'_, ClientNetworks> {
-        self.networks.borrow()
+    pub(crate) fn is_allowed_outside(&self, client: IpAddr) -> bool {
+        self.allowed_outside.borrow().contains(&client)
     }
 
     /// Adds the marks with the containers' health and then the announcements of services to the names of this

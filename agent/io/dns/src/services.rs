@@ -4,7 +4,7 @@
 //! Such a name is a *service*. A container never gets another namespace's addresses for a service of its own
 //! namespace.
 //!
-//! A node learns services from the directory, and from what its runtimes plan to start. It also *announces*
+//! A node learns services from the directory. It also *announces*
 //! its own services in its listing, as `db.shop._service` with the address 0.0.0.0. So a node that has never
 //! seen the service run knows it, too.
 
@@ -78,7 +78,7 @@ impl Services {
         self.0.get(name).map_or(0, BTreeMap::len)
     }
 
-    /// Notes a service that this node runs or plans to run. Returns whether that has changed anything.
+    /// Notes a service that this node runs. Returns whether that has changed anything.
     pub(crate) fn add_local(&mut self, name: &str, namespace: &str, today: u64) -> bool {
         let now = LastSeen { in_mesh: today, on_this_node: Some(today) };
         let Some(seen) = self.get_or_insert(&name.to_ascii_lowercase(), namespace) else { return false };

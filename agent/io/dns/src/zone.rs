@@ -112,7 +112,7 @@ impl Zone {
             None => self.find_forward(query, name, scope),
         };
         let answers = self.requested_records(query, &records);
-        if answers.is_empty() && !is_authoritative {
+        if answers.is_empty() && !is_authoritative && !scope.is_confined() {
             return None;
         }
 

@@ -125,6 +125,7 @@ pub const NFTA_COUNTER_PACKETS: u16 = 2;
 
 pub const NFTA_CT_DREG: u16 = 1;
 pub const NFTA_CT_KEY: u16 = 2;
+pub const NFTA_CT_DIRECTION: u16 = 3;
 pub const NFTA_CT_SREG: u16 = 4;
 
 pub const NFTA_DATA_VALUE: u16 = 1;
@@ -265,6 +266,9 @@ pub const NFT_CT_STATE: u32 = libc::NFT_CT_STATE as u32;
 pub const NFT_CT_DIRECTION: u32 = libc::NFT_CT_DIRECTION as u32;
 pub const NFT_CT_STATUS: u32 = libc::NFT_CT_STATUS as u32;
 pub const NFT_CT_MARK: u32 = libc::NFT_CT_MARK as u32;
+pub const NFT_CT_DST_IP: u32 = 20;
+pub const NFT_CT_DST_IP6: u32 = 22;
+pub const IP_CT_DIR_ORIGINAL: u8 = 0;
 pub const NFT_CT_LABELS: u32 = libc::NFT_CT_LABELS as u32;
 
 pub const NFT_DATA_VERDICT: u32 = libc::NFT_DATA_VERDICT;

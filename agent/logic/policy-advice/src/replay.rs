@@ -202,6 +202,7 @@ pub(crate) fn deniers(verdict: &Verdict<'_>) -> Vec<String> {
     {
         match decision {
             Decision::Denied(rule) | Decision::Unlabelled(rule) => deniers.push(rule.to_string()),
+            Decision::Separated(reason) => deniers.push(reason.summary().to_owned()),
             Decision::Isolated(policies) => {
                 deniers.extend(policies.iter().map(|policy| format!("{policy} ({direction})")));
             }

@@ -2,13 +2,15 @@
 //!
 //! A *note* only informs the operator. A *doubt* is a note that also rules out [`Outcome::Safe`].
 
+use std::collections::BTreeSet;
+
 use weave_flow_log::{Flow, FlowReport};
 use weave_policy::{ClusterState, NodeNaming, Policy};
 
 use crate::blind_spots;
 use crate::cluster::{Cluster, has_rules};
 use crate::host_network::host_network_notes;
-use crate::replay::{Replay, replay};
+use crate::replay::{FlowName, Replay, replay};
 use crate::risks::{Transition, doubts_about_policy, examples};
 use crate::suggest::{Mark, Suggestion};
 use crate::unmatched::unmatched_policies;
@@ -102,7 +104,21 @@ impl Trial {
         for policy in remaining.filter(|policy| has_rules(policy)) {
             trial.add_remaining_policy(policy);
         }
+        trial.note_separated_flows(&report.flows, cluster);
         trial
+    }
+
+    /// Notes the flows that only their networks deny. A suggestion has no rules for denied flows.
+    fn note_separated_flows(&mut self, flows: &[Flow], cluster: &Cluster) {
+        let denied = flows.iter().filter(|flow| flow.key.denied_by.is_some());
+        let separated = denied.filter(|flow| cluster.decide(flow).separations().next().is_some());
+        let names: BTreeSet<FlowName> = separated.map(FlowName::from).collect();
+        if !names.is_empty() {
+            self.notes.push(format!(
+                "these flows get no rule, because their ends share no network: {}. `weave policy why` says what allows them",
+                examples(names.iter())
+            ));
+        }
     }
 
     /// Notes a policy with rules that stays in force next to a suggestion.

@@ -2,8 +2,8 @@
 //!
 //! The source's egress and the destination's ingress are decided separately. In each tier, the first matching
 //! rule counts. The tier Admin comes first. If it has no match or passes, the pod's NetworkPolicies decide,
-//! and deny what they do not accept. Only a pod without NetworkPolicies gets to the tier Baseline, which
-//! allows what it does not deny.
+//! and deny what they do not accept. Only a pod without NetworkPolicies gets to the tier Baseline, and
+//! what that does not decide is left to the [networks](crate::separation) of both ends.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -14,6 +14,7 @@ use crate::model::{
     Action, ClusterState, Direction, Endpoint, NamedPort, Peer, Pod, Policy, PortMatch, Rule, Tier,
 };
 use crate::ports::Protocol;
+use crate::separation::{Separated, separated};
 
 /// A new connection. Its addresses are those after a Service address is translated, and before the source is
 /// masqueraded.
@@ -57,6 +58,13 @@ impl Verdict<'_> {
     pub fn is_allowed(&self) -> bool {
         self.egress.is_allowed() && self.ingress.is_allowed()
     }
+
+    /// Returns why the networks of its ends forbid the connection, for each direction in which they do.
+    pub fn separations(&self) -> impl Iterator<Item = &Separated> {
+        [&self.egress, &self.ingress].into_iter().filter_map(|decision| {
+            if let Decision::Separated(reason) = decision { Some(reason) } else { None }
+        })
+    }
 }
 
 /// What is decided for one direction, and the reason.
@@ -77,6 +85,8 @@ pub enum Decision<'a> {
     Unlabelled(RuleId<'a>),
     /// Denied, because these policies isolate the pod, and none of their rules accepts the connection.
     Isolated(Vec<&'a Policy>),
+    /// Denied, because no policy decides, and the networks of the containers forbid it.
+    Separated(Separated),
 }
 
 impl Decision<'_> {
@@ -84,7 +94,7 @@ impl Decision<'_> {
     pub fn is_allowed(&self) -> bool {
         match self {
             Self::Unrestricted | Self::OwnNode | Self::Itself | Self::Accepted(_) => true,
-            Self::Denied(_) | Self::Unlabelled(_) | Self::Isolated(_) => false,
+            Self::Denied(_) | Self::Unlabelled(_) | Self::Isolated(_) | Self::Separated(_) => false,
         }
     }
 }
@@ -97,6 +107,7 @@ impl fmt::Display for Decision<'_> {
             Self::Itself => f.write_str("allowed, a pod always reaches itself"),
             Self::Accepted(rule) => write!(f, "allowed by {rule}"),
             Self::Denied(rule) => write!(f, "denied by {rule}"),
+            Self::Separated(reason) => write!(f, "denied, {reason}"),
             Self::Unlabelled(rule) => {
                 write!(f, "denied, no labels are known for the other end, so it may match {rule}")
             }
@@ -222,7 +233,10 @@ pub(crate) fn decide<'a>(
 
     if isolating.is_empty() {
         let baseline = policies.iter().copied().filter(|policy| matches!(policy.tier, Tier::Baseline(_)));
-        return evaluation.decide_tier(baseline).unwrap_or(Decision::Unrestricted);
+        return evaluation.decide_tier(baseline).unwrap_or_else(|| {
+            separated(cluster, direction, connection.source, connection.destination)
+                .map_or(Decision::Unrestricted, Decision::Separated)
+        });
     }
     if connection.is_to_itself() {
         return Decision::Itself;

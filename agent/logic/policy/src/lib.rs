@@ -13,8 +13,10 @@
 //! tiers:
 //!
 //! ```text
-//! ClusterNetworkPolicy, tier Admin ─ no match, Pass ─> NetworkPolicy ─ pod not isolated ─> tier Baseline ─> allowed
+//! ClusterNetworkPolicy, tier Admin ─ no match, Pass ─> NetworkPolicy ─ pod not isolated ─> tier Baseline ─> networks
 //! ```
+//!
+//! If no policy decides, containers without Kubernetes need a common network ([`Separation`]). All else is allowed.
 //!
 //! The sender's egress and the receiver's ingress are decided separately, and both must allow a connection.
 //! Its addresses are those after the translation of Service addresses. Replies always pass.
@@ -37,6 +39,7 @@ mod problem;
 mod resolutions;
 mod ruleset;
 mod selector;
+mod separation;
 #[cfg(test)]
 mod tests;
 pub mod v1;
@@ -52,7 +55,8 @@ pub use evaluate::{
 pub use labels::Labels;
 pub use model::{
     Action, Change, ClusterState, Direction, Endpoint, IpBlock, NamedPort, Node, ObjectName, Peer, Pod,
-    PodPool, PodSelector, PodUid, Pods, Policy, PortMatch, Rule, Snapshot, Tier, Update, WorkloadRef,
+    PodPool, PodSelector, PodUid, Pods, Policy, PortMatch, Rule, Separation, Snapshot, Tier, Update,
+    WorkloadRef,
 };
 pub use node_peers::{BINDINGS_NAMESPACE, HOST_NAME_LABEL, NODES_NAMESPACE, NodeNaming, PEER_LABEL};
 pub use objects::OVERLAY_ANNOTATION;
@@ -64,3 +68,4 @@ pub use ruleset::{
     Packet, PodPort, Ruleset,
 };
 pub use selector::{Operator, Requirement, Selector};
+pub use separation::Separated;

@@ -20,6 +20,7 @@ use crate::selector::Selector;
 mod change;
 mod policy;
 mod pool;
+mod separation;
 mod snapshot;
 mod uid;
 mod workload;
@@ -27,6 +28,7 @@ mod workload;
 pub use change::{Change, Update};
 pub use policy::{Action, Direction, IpBlock, Peer, PodSelector, Policy, PortMatch, Rule, Tier};
 pub use pool::PodPool;
+pub use separation::Separation;
 pub use snapshot::Snapshot;
 pub use uid::PodUid;
 pub use workload::WorkloadRef;
@@ -90,6 +92,9 @@ pub struct ClusterState {
     /// labels.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container_ranges: Option<BTreeSet<IpNetwork>>,
+    /// `None` in Kubernetes, and while all containers are in the network `weave`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub separation: Option<Separation>,
 }
 
 /// A pod.
@@ -238,6 +243,11 @@ impl Node {
 }
 
 impl ClusterState {
+    /// Returns whether there are neither policies nor networks to separate.
+    pub fn allows_everything(&self) -> bool {
+        self.policies.is_empty() && self.separation.is_none()
+    }
+
     /// Returns whether the selector matches the pod.
     pub fn selects(&self, selector: &PodSelector, pod: &Pod) -> bool {
         pod.is_selectable() && self.matches_labels(selector, pod)

@@ -114,6 +114,8 @@ pub enum Condition {
     Domain(String),
     /// Source and destination are the same pod.
     Itself,
+    /// The node has translated the destination from an address that is no pod's, as for a published port.
+    Published,
 }
 
 /// What a rule does.
@@ -268,7 +270,7 @@ impl Condition {
             | Self::Port(set)
             | Self::PeerAndPort(set)
             | Self::Domain(set) => Some(set),
-            Self::Itself => None,
+            Self::Itself | Self::Published => None,
         }
     }
 }

@@ -10,4 +10,5 @@ mod network_policy;
 mod pitfalls;
 mod problems;
 mod properties;
+mod separation;
 mod sharing;

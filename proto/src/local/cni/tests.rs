@@ -16,8 +16,7 @@ fn interface_names_and_macs_of_an_attachment_never_change() {
 
 #[test]
 fn host_interface_names_fit_the_kernel_and_differ_by_attempt() {
-    let names: std::collections::BTreeSet<_> =
-        (0..=255).map(|n| key("c", "eth0").host_interface(&USUAL, n)).collect();
+    let names: BTreeSet<_> = (0..=255).map(|n| key("c", "eth0").host_interface(&USUAL, n)).collect();
     assert_eq!(names.len(), 256);
     assert!(names.iter().all(|name| name.len() == 15));
 }

@@ -220,8 +220,7 @@ fn open_database(nodes: &[Node; 2]) -> Result<()> {
     nodes[0].run("rm /etc/weave/policies/shop.yaml")?;
     nodes[0].run("weave policy apply /etc/weave/policies --allow-empty --yes")?;
     eventually("no policy is in force", || {
-        nodes[0].connect_api("blog", "db.shop")?;
-        nodes[1].connect_api("shop", "db.blog")
+        nodes.iter().try_for_each(|node| node.run("weave policy why shop/web shop/db 6379").map(drop))
     })
 }
 
@@ -254,10 +253,10 @@ fn two_copies_of_the_example_never_reach_each_other() {
         close_database(&nodes)?;
         check_map(&one)?;
         open_database(&nodes)?;
-        // No policy is in force, so only the names keep the projects apart.
+        // No policy is in force, so only the networks keep the projects apart.
         visit_during_faults(&nodes)?;
 
-        eventually("the blog still reaches db.shop", || nodes[0].connect_api("blog", "db.shop"))?;
+        ensure_timed_out(nodes[0].connect_api("blog", &nodes[0].address("db.shop")?))?;
         close_database(&nodes)?;
         eventually("the policies of node2 are in force", || {
             ensure_timed_out(nodes[1].connect_api("shop", &nodes[1].address("db.blog")?))

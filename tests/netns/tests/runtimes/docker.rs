@@ -76,7 +76,6 @@ impl Scene {
     fn check_refused_networks(&self) -> Result<()> {
         self.ensure_refused("docker network create --driver weave plain", "add --ipam-driver weave")?;
         self.ensure_refused(&format!("{CREATE} --subnet 10.40.0.0/24 small"), "cannot use the subnet")?;
-        self.ensure_refused(&format!("{CREATE} --internal closed"), "does not support --internal")?;
         self.ensure_refused(
             &format!("{CREATE} --subnet 10.32.0.0/12 --ip-range 10.40.0.0/24 part"),
             "does not support --ip-range",
@@ -91,7 +90,7 @@ impl Scene {
         let Self { docker, far, .. } = self;
         let dns = self.host.weave(&["dns-args"])?;
         for (network, target) in
-            [("one", "far"), ("one", OUTSIDE), ("both", &far.ipv6_service()?.ip().to_string())]
+            [("weave", "far"), ("one", OUTSIDE), ("weave", &far.ipv6_service()?.ip().to_string())]
         {
             docker.run(&format!(
                 "{RUN} --rm --network {network} {dns} --entrypoint ping {IMAGE} {} {target}",
@@ -99,7 +98,7 @@ impl Scene {
             ))?;
         }
         for job in ["job1", "job2"] {
-            let options = format!("--rm --network one --name {job} --label works.weave.namespace=batch");
+            let options = format!("--rm --network weave --name {job} --label works.weave.namespace=batch");
             self.docker.run(&format!(
                 "{RUN} {options} --entrypoint ping {IMAGE} {} {}",
                 one_echo(),
@@ -119,7 +118,7 @@ impl Scene {
         self.docker.run(&format!("{CREATE} --ipv6 another"))?;
         self.docker.run("docker network connect --alias further another db")?;
         // Docker lists the networks by name, so these are the new addresses.
-        let further = self.wait_found("further", "db")?;
+        let further = self.wait_found("further.default", "db")?;
         ping(self.far.ns(), self.address("db", "GlobalIPv6Address")?)?;
         self.host.weave(&["trace", &further.to_string(), "far"])?;
         // Some hosts save their firewall in this way.
@@ -156,7 +155,7 @@ fn containers_have_an_address_from_their_first_packet_on_and_a_name() {
         let (docker, far) = (&scene.docker, &scene.far);
         scene.check_refused_networks()?;
         docker.run(&format!("{CREATE} one"))?;
-        docker.run(&format!("{CREATE} --ipv6 --subnet 10.32.0.0/12 both"))?;
+        docker.run(&format!("{CREATE} --ipv6 --subnet 10.32.0.0/12 weave"))?;
         // Docker does this if it starts before the agent.
         docker.run("iptables -P FORWARD DROP")?;
         let rules = || docker.run("iptables -S FORWARD");
@@ -165,7 +164,7 @@ fn containers_have_an_address_from_their_first_packet_on_and_a_name() {
         scene.check_short_jobs()?;
 
         docker.run(&format!(
-            "{RUN} -d --network both --name db --network-alias store --ip 10.44.3.9 {IMAGE}"
+            "{RUN} -d --network weave --name db --network-alias store --ip 10.44.3.9 {IMAGE}"
         ))?;
         ensure!(scene.wait_found("store", "db")? == Ipv4Addr::new(10, 44, 3, 9));
         let id = docker.run("docker ps --quiet --filter name=db")?;
@@ -185,12 +184,12 @@ fn containers_have_an_address_from_their_first_packet_on_and_a_name() {
         Client::new(far.ns(), &scene.other)?.wait("db.weave.local AAAA", &[db6])?;
         ping(far.ns(), db6)?;
         scene.ensure_refused(
-            &format!("{RUN} --rm --network both --ip {} {IMAGE} 0", far.address()),
+            &format!("{RUN} --rm --network weave --ip {} {IMAGE} 0", far.address()),
             "keeps it",
         )?;
 
         docker.run(&format!(
-            "{RUN} -d --network one --name web -p 8080:80 --entrypoint httpd {IMAGE} -f -h /etc"
+            "{RUN} -d --network weave --name web -p 8080:80 --entrypoint httpd {IMAGE} -f -h /etc"
         ))?;
         let web = scene.wait_found("web", "web")?;
         for (from, server) in
@@ -203,7 +202,7 @@ fn containers_have_an_address_from_their_first_packet_on_and_a_name() {
         docker.run(&format!("docker exec db ping {} {web}", one_echo()))?;
         ping(far.ns(), db6).context("the fixed address has lost its IPv6 route")?;
         docker.run("docker rm --force web db")?;
-        docker.run("docker network rm one both")?;
+        docker.run("docker network rm one weave")?;
         scene.wait_empty()
     });
 }
@@ -213,11 +212,11 @@ fn containers_have_an_address_from_their_first_packet_on_and_a_name() {
 fn containers_outlast_restarts_of_the_agent_and_of_docker() {
     run_in_lab(|lab| {
         let mut scene = Scene::new(lab, &[])?;
-        scene.docker.run(&format!("{CREATE} net"))?;
+        scene.docker.run(&format!("{CREATE} weave"))?;
         scene.docker.run(&format!(
-            "{RUN} -d --network net --name web -h shop.weave.local --restart always {IMAGE}"
+            "{RUN} -d --network weave --name web -h shop.weave.local --restart always {IMAGE}"
         ))?;
-        scene.docker.run(&format!("{RUN} -d --network net --name once {IMAGE}"))?;
+        scene.docker.run(&format!("{RUN} -d --network weave --name once {IMAGE}"))?;
         let web = scene.wait_found("web", "web")?;
 
         scene.host.kill_agent()?;
@@ -274,8 +273,8 @@ fn long_container_without_its_interface_is_named_until_it_restarts() {
                 Ok(())
             })
         };
-        docker.run(&format!("{CREATE} net"))?;
-        docker.run(&format!("{RUN} -d --network net --name till {IMAGE}"))?;
+        docker.run(&format!("{CREATE} weave"))?;
+        docker.run(&format!("{RUN} -d --network weave --name till {IMAGE}"))?;
         docker.ns("till")?.ip("link del eth0")?;
         wait_named(true)?;
         other.ensure_fails(&["check"], "till")?;
@@ -298,7 +297,8 @@ fn services_of_a_compose_file_are_found_from_other_nodes() {
         let service = format!(
             "{{image: {IMAGE}, dns: 169.254.67.83, security_opt: [apparmor=unconfined], stop_grace_period: 0s}}"
         );
-        let network = "{driver: weave, ipam: {driver: weave}}";
+        // The pod of the other node is in the network `weave`, and the second project gets its own.
+        let network = "{name: '${NETWORK:-weave}', driver: weave, ipam: {driver: weave}}";
         std::fs::write(
             &file,
             format!(
@@ -318,7 +318,7 @@ fn services_of_a_compose_file_are_found_from_other_nodes() {
 
         // Docker's own resolver knows this name too, but the agent must be asked first.
         let (dns, networks) =
-            (scene.host.weave(&["dns-args"])?, "--network shop_default --network name=plain,alias=far");
+            (scene.host.weave(&["dns-args"])?, "--network weave --network name=plain,alias=far");
         scene.docker.run("docker network create plain")?;
         let replies = scene
             .docker
@@ -326,13 +326,21 @@ fn services_of_a_compose_file_are_found_from_other_nodes() {
         ensure!(replies.contains(&format!("from {}:", scene.far.address())), "{replies}");
 
         // A second project has created its `db`, but has not started it.
-        compose("--project-name blog create")?;
+        let blog = |line: &str| {
+            scene.docker.run(&format!(
+                "NETWORK=blog docker compose --file {} --project-name blog {line}",
+                file.display()
+            ))
+        };
+        blog("create")?;
         scene.docker.run("docker start blog-web-1")?;
-        scene.wait_found("web.blog", "blog-web-1")?;
-        scene.docker.run(&format!("docker exec blog-web-1 ping {} db.shop", one_echo()))?;
+        let web = scene.address("blog-web-1", "IPAddress")?;
+        Client::new(scene.far.ns(), &scene.other)?.wait("web.blog.weave.local", &[web])?;
+        let separate = scene.docker.try_run("docker exec blog-web-1 ping -c1 -W1 db.shop")?;
+        ensure!(separate.stdout.contains("1 packets transmitted, 0 packets received"), "{separate:?}");
         let unstarted = scene.docker.try_run("docker exec blog-web-1 ping -c1 -W5 db")?;
         ensure!(!unstarted.success() && unstarted.stderr.contains("bad address"), "{unstarted:?}");
-        compose("--project-name blog down")?;
+        blog("down")?;
         compose("down")?;
         scene.wait_empty()
     });
@@ -343,8 +351,8 @@ fn services_of_a_compose_file_are_found_from_other_nodes() {
 fn container_with_another_default_route_sends_multicast_and_broadcast() {
     run_in_lab(|lab| {
         let Scene { docker, far, .. } = &Scene::new(lab, &["--multicast"])?;
-        docker.run(&format!("{CREATE} -o works.weave.multicast=true -o works.weave.ports=docker net"))?;
-        docker.run(&format!("{RUN} -d --network net --name web -p 8080:80 {IMAGE}"))?;
+        docker.run(&format!("{CREATE} -o works.weave.multicast=true -o works.weave.ports=docker weave"))?;
+        docker.run(&format!("{RUN} -d --network weave --name web -p 8080:80 {IMAGE}"))?;
         let group = Ipv4Addr::new(239, 1, 2, 3);
         let member = far.ns().enter(|| UdpSocket::bind("0.0.0.0:0"))??;
         member.join_multicast_v4(&group, &Ipv4Addr::UNSPECIFIED)?;
@@ -401,8 +409,8 @@ fn timed_container_is_found_within_a_second_of_its_start() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab, &[])?;
         let client = Client::new(scene.far.ns(), &scene.other)?;
-        scene.docker.run(&format!("{CREATE} --subnet 10.32.0.0/12 net"))?;
-        scene.docker.run(&format!("{RUN} -d --network net --name web --ip 10.44.3.9 {IMAGE}"))?;
+        scene.docker.run(&format!("{CREATE} --subnet 10.32.0.0/12 weave"))?;
+        scene.docker.run(&format!("{RUN} -d --network weave --name web --ip 10.44.3.9 {IMAGE}"))?;
         let expected = ["10.44.3.9".to_owned()].into();
         within(Duration::from_secs(1), "the name is known", || client.check("web.weave.local", &expected))
     });
@@ -455,7 +463,7 @@ fn service_without_dns_is_named_once_its_project_spans_nodes() {
             let common =
                 format!("image: {IMAGE}, security_opt: [apparmor=unconfined], stop_grace_period: 0s");
             let services = format!("api: {{{common}, {dns_of_api}}}, own: {{{common}, dns: {OUTSIDE}}}");
-            let networks = "networks: {default: {driver: weave, ipam: {driver: weave}}}";
+            let networks = "networks: {default: {name: weave, driver: weave, ipam: {driver: weave}}}";
             std::fs::write(&file, format!("name: shop\nservices: {{{services}}}\n{networks}\n"))?;
             docker.run(&format!("docker compose --file {} up --detach", file.display()))
         };

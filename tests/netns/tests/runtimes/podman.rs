@@ -40,7 +40,6 @@ fn podman_5_uses_the_same_network_through_netavark() {
         let podmans = start(&hosts, |host| Podman::with_netavark(host, &image))?;
         for (option, text) in [
             ("--subnet=10.1.0.0/16", "weave does not support the setting subnets"),
-            ("--internal", "weave does not support the setting internal"),
             ("--opt=speed=1", "a network of weave has no option \"speed\""),
         ] {
             let created = podmans[0].run(&["network", "create", "--driver", "weave", option, "refused"]);

@@ -75,3 +75,12 @@ fn answer_may_be_larger_than_a_pipe() {
     let output = output_within(command, INSPECT_TIMEOUT).unwrap();
     assert_eq!((output.stdout.len(), output.stderr.len()), (2_000_000, 2_000_000));
 }
+
+#[test]
+fn labels_with_the_value_of_the_image_count_as_inherited() {
+    let dir = tempfile::tempdir().unwrap();
+    let script = r#"[ $1 = image ] && echo '{"Labels": {"a": "1", "b": "1"}}' && exit
+        echo 4f2a 4711 /web shop; echo '{"a": "1", "b": "2", "c": "3"}'; echo sha256:1f"#;
+    let found = inspect("web", &[&runtime(dir.path(), "docker", script)]).unwrap();
+    assert_eq!(Vec::from_iter(found.labels_of_image), ["a"]);
+}

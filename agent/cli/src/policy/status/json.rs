@@ -76,7 +76,7 @@ impl<'a> From<&'a ReportedResolution> for ResolvedName<'a> {
 }
 
 fn allowed_field(cluster: &ClusterState) -> Option<bool> {
-    if cluster.policies.is_empty() { Some(true) } else { None }
+    if cluster.allows_everything() { Some(true) } else { None }
 }
 
 pub(super) fn node_document(cluster: &ClusterState, status: &Status) -> NodeDocument {

@@ -183,7 +183,8 @@ impl Control for ControlAdapter {
     }
 
     async fn policies(&self) -> Result<ClusterState, Failure> {
-        self.policies.read(Compiler::snapshot).await.ok_or_else(|| {
+        let is_enforcing = self.policies.status().is_some();
+        self.policies.read(Compiler::snapshot).await.filter(|_| is_enforcing).ok_or_else(|| {
             let message = "this agent enforces no network policies: it has no --policy-dir, or they are disabled in Kubernetes";
             Failure::new(FailureCode::NotReady, message)
         })

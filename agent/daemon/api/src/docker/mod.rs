@@ -259,7 +259,10 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
             }
             NetworkCall::CreateEndpoint => {
                 let mac = request.interface_mac()?;
-                self.cni.create_endpoint(request.endpoint_id()?, request.interface_address()?, mac).await?;
+                let network = self.networks.identify(request.network_id(), self.docker_api.as_deref()).await;
+                self.cni
+                    .create_endpoint(request.endpoint_id()?, request.interface_address()?, mac, network)
+                    .await?;
                 Ok(Response::Empty {})
             }
             NetworkCall::Leave => {

@@ -39,7 +39,7 @@ pub(super) fn pool(request: &Request, bridge: &BridgeInfo, gateway: IpAddr) -> R
     let pool = match request.subnet() {
         Some(subnet) if subnet.parse().ok() == Some(range) => range.to_string(),
         Some(subnet) => {
-            bail!("cannot use the subnet {subnet}: all containers are in {range} and reach each other")
+            bail!("cannot use the subnet {subnet}: all containers are in {range}")
         }
         None if is_ipv6 => range.to_string(),
         // The range overlaps a route of the node. Docker would reject such a pool and ask again without end.
@@ -55,7 +55,6 @@ pub(super) fn check_network(request: &Request, bridge: &BridgeInfo) -> Result<Ne
         request.address_space() == Some(NAME),
         "the agents choose the IPv4 addresses: add --ipam-driver {NAME}, or in Compose `ipam: {{driver: {NAME}}}`"
     );
-    ensure!(!request.is_internal(), "weave does not support --internal: all its containers reach each other");
 
     let mut checked = NetworkOptions { is_internal: request.is_internal(), ..NetworkOptions::default() };
     let Some(options) = request.driver_options() else { return Ok(checked) };

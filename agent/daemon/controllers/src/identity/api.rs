@@ -60,6 +60,8 @@ pub struct ListedContainer {
     /// The full ID.
     #[serde(deserialize_with = "lenient")]
     pub id: Option<String>,
+    #[serde(rename = "ImageID", deserialize_with = "lenient")]
+    pub(super) image_id: String,
     /// Docker starts each with a slash.
     #[serde(deserialize_with = "lenient")]
     pub(super) names: Vec<String>,
@@ -148,6 +150,9 @@ pub(super) struct ListedPort {
 pub(super) struct ContainerDetails {
     #[serde(deserialize_with = "lenient")]
     pub(super) id: String,
+    /// The ID of its image. Empty for a container of podman that has none.
+    #[serde(deserialize_with = "lenient")]
+    pub(super) image: String,
     /// Docker starts it with a slash.
     #[serde(deserialize_with = "lenient")]
     pub(super) name: Option<String>,
@@ -173,16 +178,39 @@ impl ContainerDetails {
         Some(self.name.as_ref()?.trim_start_matches('/'))
     }
 
-    pub(super) fn description(&self) -> ContainerDescription {
-        ContainerDescription {
-            name: self.plain_name().map(str::to_owned),
-            labels: self.config.labels.clone(),
-        }
+    pub(super) fn description(&self, image: &ImageDetails) -> ContainerDescription {
+        image.describe(self.plain_name(), &self.config.labels)
     }
 
     /// Returns the servers of `--dns`.
     pub(super) fn dns_servers(&self) -> &[String] {
         self.host_config.as_ref().map_or(&[], |config| config.dns.as_slice())
+    }
+}
+
+/// The response to `/images/ID/json`. The default stands for an image whose labels do not matter.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct ImageDetails {
+    #[serde(deserialize_with = "lenient")]
+    config: ContainerConfig,
+}
+
+impl ImageDetails {
+    /// Returns the path for the image with this ID. `None` if it has no say in the container's namespace.
+    pub(super) fn path(id: &str, container_labels: &ContainerLabels) -> Option<String> {
+        let is_needed = !id.is_empty() && named_namespace(container_labels).is_some();
+        is_needed.then(|| format!("images/{id}/json"))
+    }
+
+    /// Describes a container of this image. The runtimes report the labels of both as one map.
+    pub(super) fn describe(&self, name: Option<&str>, labels: &ContainerLabels) -> ContainerDescription {
+        let inherited = labels.iter().filter(|&(key, value)| self.config.labels.get(key) == Some(value));
+        ContainerDescription {
+            name: name.map(str::to_owned),
+            labels: labels.clone(),
+            of_image: inherited.map(|(key, _)| key.clone()).collect(),
+        }
     }
 }
 
@@ -238,6 +266,11 @@ impl NetworkSettings {
         self.networks.as_ref()?.get(network)?.as_ref()
     }
 
+    /// Returns the endpoint with this address, and the name of its network.
+    pub(super) fn endpoint_at(&self, address: IpAddr) -> Option<(&String, &Endpoint)> {
+        self.by_network().find(|(_, endpoint)| endpoint.ipv4 == Some(address))
+    }
+
     /// Returns the container's IPv4 addresses in the networks of weave.
     pub(super) fn weave_addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.by_id().filter(|(_, endpoint)| endpoint.is_of_weave()).filter_map(|(_, endpoint)| endpoint.ipv4)
@@ -282,6 +315,8 @@ pub(super) struct ListedNetwork {
     pub(super) name: Option<String>,
     #[serde(deserialize_with = "lenient")]
     pub(super) driver: NetworkDriver,
+    #[serde(deserialize_with = "lenient")]
+    pub(super) internal: bool,
 }
 
 #[derive(Debug, Default, PartialEq, Eq, Deserialize)]
@@ -303,6 +338,8 @@ pub(super) struct PodmanNetwork {
     pub(super) driver: NetworkDriver,
     #[serde(deserialize_with = "lenient")]
     pub(super) dns_enabled: bool,
+    #[serde(deserialize_with = "lenient")]
+    pub(super) internal: bool,
     #[serde(deserialize_with = "lenient")]
     ipam_options: BTreeMap<String, String>,
 }

@@ -1,31 +1,11 @@
-//! Reads the labels of Compose for DNS: finds the services of a project that do not run yet, and the service
-//! names that two projects share. It has no I/O.
+//! Reads the labels of Compose for DNS: finds the service names that two projects share. It has no I/O.
 
 use std::collections::BTreeMap;
 
 use weave_proto::identity::COMPOSE_SERVICE;
-use weave_proto::peer::labels::{ContainerLabels, NAMESPACE_LABEL};
 
 use super::api::ListedContainer;
-use super::rules::{COMPOSE_PROJECT, named_namespace};
-
-/// The label with a service's dependencies, such as `db:service_started:false,cache:service_healthy:false`.
-const DEPENDS_ON: &str = "com.docker.compose.depends_on";
-
-/// Returns the services of its own namespace on which a container depends. Returns nothing if a label
-/// overrides the container's namespace, because the namespace of those services is unknown then.
-pub(super) fn dependencies(labels: &ContainerLabels) -> impl Iterator<Item = &str> {
-    let list = if labels.contains_key(NAMESPACE_LABEL) { None } else { labels.get(DEPENDS_ON) };
-    list.into_iter().flat_map(|list| list.split_terminator(',')).filter_map(|item| item.split(':').next())
-}
-
-/// Returns the project of a listed container. `None` if it has none, or one with a name that Compose would
-/// refuse.
-pub(super) fn project(listed: &ListedContainer) -> Option<&str> {
-    let project = listed.labels.get(COMPOSE_PROJECT)?;
-    let is_valid = project.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c));
-    if is_valid { Some(project.as_str()) } else { None }
-}
+use super::rules::named_namespace;
 
 /// Returns the service and the namespace of a container in Docker's list.
 pub(super) fn service(listed: &ListedContainer) -> Option<(&str, String)> {
@@ -59,15 +39,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::identity::rules::COMPOSE_PROJECT;
     use crate::identity::tests::parse;
-
-    #[test]
-    fn dependencies_count_only_in_the_namespace_of_the_project() {
-        let mut labels: ContainerLabels = parse(json!({DEPENDS_ON: "db:service_started:false,cache"}));
-        assert_eq!(Vec::from_iter(dependencies(&labels)), ["db", "cache"]);
-        labels.insert(NAMESPACE_LABEL.into(), "sandbox".into());
-        assert_eq!(dependencies(&labels).count(), 0);
-    }
 
     #[test]
     fn only_two_projects_on_one_network_of_weave_are_mixed() {

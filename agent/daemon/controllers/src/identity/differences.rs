@@ -1,14 +1,11 @@
 //! Warns where an application behaves differently than on the bridges of its runtime. It has no I/O.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use weave_proto::identity::DEFAULT_NAMESPACE;
-use weave_proto::peer::labels::ContainerLabels;
 use weave_proto::ports::DNS_ADDRESS;
 use weave_proto::text::abridged_with;
 
 use super::api::{ContainerDetails, ListedContainer, NetworkDriver, PodmanNetwork};
-use super::rules::named_namespace;
 
 /// The most differences that a warning names.
 const MAX_NAMED: usize = 3;
@@ -16,7 +13,6 @@ const MAX_NAMED: usize = 3;
 /// The networks of one container.
 #[derive(Debug)]
 pub(super) struct ContainerNetworks {
-    namespace: String,
     /// The names of those with weave's driver.
     pub(super) of_weave: BTreeSet<String>,
     /// Why the container does not find all names.
@@ -29,7 +25,7 @@ impl ContainerNetworks {
         let networks = listed.network_settings.by_network();
         let of_weave =
             networks.filter(|(_, endpoint)| endpoint.is_of_weave()).map(|(name, _)| name.clone()).collect();
-        Self { namespace: namespace(&listed.labels), of_weave, dns_warning: None }
+        Self { of_weave, dns_warning: None }
     }
 
     /// Reads podman's details of a container and of its networks.
@@ -40,7 +36,7 @@ impl ContainerNetworks {
             .filter(|network| network.driver == NetworkDriver::Weave)
             .map(|network| network.name.clone())
             .collect();
-        Self { namespace: namespace(&details.config.labels), of_weave, dns_warning }
+        Self { of_weave, dns_warning }
     }
 }
 
@@ -59,10 +55,6 @@ fn mixed_dns_warning(details: &ContainerDetails, networks: &[PodmanNetwork]) -> 
     ))
 }
 
-fn namespace(labels: &ContainerLabels) -> String {
-    named_namespace(labels).unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned())
-}
-
 /// Returns a warning if Docker's details of a container outside weave name only the agent's DNS server.
 pub(super) fn unreachable_dns_warning(details: &ContainerDetails) -> Option<String> {
     let [server] = details.dns_servers() else { return None };
@@ -77,33 +69,12 @@ pub(super) fn unreachable_dns_warning(details: &ContainerDetails) -> Option<Stri
 }
 
 /// Returns the warning about all containers of one runtime, which ends with `other_warnings`.
-/// Networks do not matter in the namespaces that have policies.
 pub(super) fn warning<'a>(
     containers: impl IntoIterator<Item = &'a ContainerNetworks>,
-    policy_namespaces: &BTreeSet<String>,
     other_warnings: Vec<String>,
 ) -> Option<String> {
-    let mut warnings = Vec::new();
-    let mut networks_by_namespace = BTreeMap::<&str, BTreeSet<&str>>::new();
-    for ContainerNetworks { namespace, of_weave, dns_warning } in containers {
-        warnings.extend(dns_warning.clone());
-        // Containers without a project need not be one application. Their networks count only if one
-        // container is in several of them.
-        if namespace != DEFAULT_NAMESPACE || of_weave.len() > 1 {
-            networks_by_namespace.entry(namespace).or_default().extend(of_weave.iter().map(String::as_str));
-        }
-    }
-
-    for (namespace, networks) in networks_by_namespace {
-        if networks.len() > 1 && !policy_namespaces.contains(namespace) {
-            warnings.push(format!(
-                "the containers of the networks {} all reach each other, because only a network policy separates them; \
-                 `weave policy suggest {namespace}` writes one from their traffic",
-                Vec::from_iter(networks).join(" and ")
-            ));
-        }
-    }
-
+    let mut warnings =
+        Vec::from_iter(containers.into_iter().filter_map(|networks| networks.dns_warning.clone()));
     warnings.extend(other_warnings);
     if warnings.is_empty() { None } else { Some(abridged_with(". Also, ", &warnings, MAX_NAMED)) }
 }

@@ -29,12 +29,12 @@ use tokio::time::timeout;
 use weave_cni_server::descriptions::Runtime;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_dns::ServiceRegistry;
-use weave_proto::local::cni::ContainerDescription;
+use weave_proto::networks::Network;
 use weave_reporting::notes::{Notes, ProblemKind};
 
-use self::containers::{client_networks, health_reports, names};
+use self::containers::{health_reports, names};
 use self::endpoint_names::{EndpointNames, Naming};
-use self::engine::{Events, Selection, inspect, list_containers, open_events};
+use self::engine::{Events, inspect, inspect_image, list_containers, open_events};
 pub use self::networks::{DockerNetworks, NetworkOptions};
 use self::observed::ObservedContainers;
 pub use super::api::ListedContainer;
@@ -96,7 +96,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         let mut interval = MIN_INTERVAL;
         let mut events = None;
         let mut observed = ObservedContainers::default();
-        let mut policies = self.identities.policy_namespaces.subscribe();
+        let mut policies = self.policy_hash.clone();
         let mut attached = self.identities.local();
         loop {
             let updated = self.update(engine, &mut events, &mut observed).await;
@@ -202,7 +202,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         if events.is_none() {
             *events = subscribe(engine).await;
         }
-        let list = match list_containers(engine, Selection::Running).await {
+        let list = match list_containers(engine).await {
             Ok(list) => list,
             // Docker may have been stopped, and a retry would make systemd start it. A new name or a change
             // of health is then noticed only at the next update.
@@ -215,13 +215,12 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
 
         let list = list.as_slice();
         self.record_published_ports(list).await;
-        // DNS holds a new container's first query until its labels arrive. It needs the networks by then.
         self.report_to_dns(list);
         let endpoint_ids = known.ids();
         self.notes.set(ProblemKind::MixedProjects, compose::mixed_projects_warning(list, &endpoint_ids));
 
         // One container's error must not leave the later ones without names.
-        let mut all_named = Ok(());
+        let mut all_named = self.name_networks(list).await;
         for listed in list {
             if known.needs_update(listed) {
                 let named = self.name_container(engine, listed, &mut known).await;
@@ -242,10 +241,9 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         self.notes.set(ProblemKind::MixedProjects, None);
     }
 
-    /// Reports the networks and the health of the listed containers to DNS.
+    /// Reports the health of the listed containers to DNS.
     fn report_to_dns(&self, list: &[ListedContainer]) {
         let Some(services) = &self.dns_services else { return };
-        services.set_networks(client_networks(list));
         services.set_health("Docker", health_reports(list));
     }
 
@@ -257,13 +255,13 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         known: &mut EndpointNames,
     ) -> Result<()> {
         let Some(id) = listed.id.as_deref() else { return Ok(()) };
-        self.add_services_of_project(engine, listed).await?;
 
         // Ask for the container's details, because the list has no aliases.
         let Some(container) = inspect(engine, id).await? else {
             // The container has been removed since Docker has listed it.
             return Ok(());
         };
+        let image = inspect_image(engine, &container.image, &container.config.labels).await?;
         for (endpoint_id, endpoint) in container.network_settings.by_id() {
             if !known.contains(endpoint_id) {
                 continue;
@@ -273,7 +271,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             let names = names(&container, endpoint);
             // The labels come first, because network policies isolate the container until then. The DNS names
             // do not depend on them, so they are set even after an error.
-            let described = self.cni.describe_endpoint(endpoint_id, container.description()).await;
+            let described = self.cni.describe_endpoint(endpoint_id, container.description(&image)).await;
             let named = self.cni.name_endpoint(endpoint_id, id, &addresses, &names).await;
             described.and(named)?;
         }
@@ -303,7 +301,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         let mut table = self.identities.table();
         loop {
             let hidden = observed.hidden_containers(&table.borrow_and_update());
-            let warning = observed.warning(&self.identities.policy_namespaces.borrow(), hidden);
+            let warning = observed.warning(hidden);
             self.notes.set(ProblemKind::DockerDifferences, warning);
             let warning = observed.missing_dns_warning(&self.identities, self.cni.offers_dns());
             self.notes.set(ProblemKind::MissingDnsOption, warning);
@@ -315,14 +313,17 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         }
     }
 
-    /// Reports the services of a new container's project to DNS. Compose creates all containers before it
-    /// starts the first.
-    async fn add_services_of_project(&self, engine: &Path, listed: &ListedContainer) -> Result<()> {
-        let Some(services) = &self.dns_services else { return Ok(()) };
-        let Some(project) = compose::project(listed) else { return Ok(()) };
-        let members = list_containers(engine, Selection::Project(project)).await?;
-        for (name, namespace) in members.iter().filter_map(compose::service) {
-            services.add(name, &namespace);
+    /// Sets the networks that were not known when their containers were attached.
+    async fn name_networks(&self, list: &[ListedContainer]) -> Result<()> {
+        for attached in self.identities.lacking_networks(Runtime::Docker) {
+            let mut endpoints =
+                list.iter().filter_map(|listed| listed.network_settings.endpoint_at(attached.port.address));
+            let Some((name, endpoint)) = endpoints.find(|(_, endpoint)| endpoint.is_of_weave()) else {
+                continue;
+            };
+            let is_internal =
+                self.networks.identify(&endpoint.network_id, self.socket.as_deref()).await.is_internal;
+            self.cni.set_network(&attached.key, Network { name: name.clone(), is_internal }).await?;
         }
         Ok(())
     }
@@ -351,12 +352,12 @@ pub async fn describe_leaving<A: AddressAllocator, P: PortManager>(
     if !EndpointNames::read(cni).await?.is_unnamed(endpoint_id) {
         return Ok(());
     }
-    let list = timeout(LEAVE_TIMEOUT, list_containers(engine, Selection::Running)).await??;
+    let list = timeout(LEAVE_TIMEOUT, list_containers(engine)).await??;
     let listed = list
         .into_iter()
         .find(|listed| listed.network_settings.endpoint_ids().any(|id| id == endpoint_id))
         .context("Docker does not list it")?;
-    let name = listed.own_names().next().map(str::to_owned);
-    let description = ContainerDescription { name, labels: listed.labels };
+    let image = timeout(LEAVE_TIMEOUT, inspect_image(engine, &listed.image_id, &listed.labels)).await??;
+    let description = image.describe(listed.own_names().next(), &listed.labels);
     Ok(cni.describe_endpoint(endpoint_id, description).await?)
 }

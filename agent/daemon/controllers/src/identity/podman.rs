@@ -28,12 +28,16 @@ use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_dns::ServiceRegistry;
 use weave_os::tick::sleep;
 use weave_proto::local::cni::{AttachmentKey, ContainerDescription, ErrorCode};
+use weave_proto::networks::Network;
 use weave_proto::peer::directory::Directory;
 use weave_proto::ports::DNS_ADDRESS;
 use weave_reporting::notes::{Notes, ProblemKind};
 
 use self::sharers::{SharerCache, adopt_namespace};
-use super::api::{ContainerDetails, Event, ListedContainer, filters_parameter, parse_object};
+use super::api::{
+    ContainerDetails, Event, ImageDetails, ListedContainer, NetworkDriver, PodmanNetwork, filters_parameter,
+    parse_object,
+};
 use super::differences::{self, ContainerNetworks};
 use super::registry::Identities;
 use super::rules::LocalContainer;
@@ -89,16 +93,13 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
     /// Reads the networks of each described container once, and keeps the warning about them up to date.
     async fn report_differences(&self) {
         let mut changes = self.identities.local();
-        let mut policies = self.identities.policy_namespaces.subscribe();
         let mut known = BTreeMap::new();
         loop {
             known = self.read_networks(known).await;
-            let warning = differences::warning(known.values(), &policies.borrow_and_update(), Vec::new());
+            let warning = differences::warning(known.values(), Vec::new());
             self.notes.set(ProblemKind::PodmanDifferences, warning);
-            tokio::select! {
-                Ok(()) = changes.changed() => {}
-                Ok(()) = policies.changed() => {}
-                else => return,
+            if changes.changed().await.is_err() {
+                return;
             }
         }
     }
@@ -174,7 +175,8 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         let mut changes = self.identities.local();
         let mut dns_warnings = BTreeMap::new();
         loop {
-            let error = self.describe_waiting(&mut dns_warnings).await.err();
+            let described = self.describe_waiting(&mut dns_warnings).await;
+            let error = described.and(self.find_networks().await).err();
             self.notes.set(ProblemKind::IgnoredDnsOption, dns_warnings.values().next().cloned());
             self.identities.set_failing(Runtime::Podman, error.is_some());
 
@@ -223,6 +225,28 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         outcome
     }
 
+    /// Sets the networks of the containers that an older agent or driver has attached.
+    async fn find_networks(&self) -> Result<()> {
+        for attached in self.identities.lacking_networks(Runtime::Podman) {
+            let Some(details) = self.inspect(&attached.key.container).await? else { continue };
+            let Some((name, _)) = details.network_settings.endpoint_at(attached.port.address) else {
+                continue;
+            };
+            let response = self.get(&format!("networks/{name}/json")).await?;
+            let found = parse_object(response).with_context(|| format!("cannot inspect network {name}"))?;
+            let network = match found {
+                Some(PodmanNetwork { driver: NetworkDriver::Weave, name, internal, .. }) => {
+                    Network { name, is_internal: internal }
+                }
+                // podman has used the CNI plugin.
+                Some(_) => Network::default(),
+                None => continue,
+            };
+            self.cni.set_network(&attached.key, network).await?;
+        }
+        Ok(())
+    }
+
     /// Describes the containers that have ended before podman has reported them, for the flow log.
     async fn describe_departed_containers(&self) {
         let mut departed = self.identities.departed();
@@ -251,7 +275,10 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
     /// podman reports neither. The container is not asked for again, because it has no more packets.
     async fn description_after_end(&self, id: &str) -> Option<ContainerDescription> {
         match self.inspect(id).await {
-            Ok(Some(details)) => return Some(details.description()),
+            Ok(Some(details)) => match self.description(&details).await {
+                Ok(description) => return Some(description),
+                Err(error) => log_undescribed(id, &error),
+            },
             Ok(None) => {}
             Err(error) => log_undescribed(id, &error),
         }
@@ -272,7 +299,7 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         let mut labels = event.actor.attributes;
         let name = labels.remove("name").context("podman has no event with its name")?;
         labels.retain(|key, _| !EVENT_PROPERTIES.contains(&key.as_str()));
-        Ok(ContainerDescription { name: Some(name), labels })
+        Ok(ContainerDescription { name: Some(name), labels, ..ContainerDescription::default() })
     }
 
     /// Warns if DNS needs the namespaces that podman does not report. Otherwise, a node without policies
@@ -299,10 +326,21 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         let details = self.inspect(&key.container).await?;
         // Without its labels, the container could escape the policies that select it. So it stays isolated.
         let details = details.with_context(|| format!("podman does not know {}", key.container))?;
-        let description =
-            if details.is_infra { self.pod_description(key, &details).await? } else { details.description() };
+        let description = if details.is_infra {
+            self.pod_description(key, &details).await?
+        } else {
+            self.description(&details).await?
+        };
         self.store(key, description).await?;
         Ok(details)
+    }
+
+    async fn description(&self, details: &ContainerDetails) -> Result<ContainerDescription> {
+        let image = match ImageDetails::path(&details.image, &details.config.labels) {
+            Some(path) => parse_object(self.get(&path).await?).context("cannot inspect an image")?,
+            None => None,
+        };
+        Ok(details.description(&image.unwrap_or_default()))
     }
 
     /// Returns the description of an infra container, with the name of its pod and the namespace of a member.
@@ -311,7 +349,7 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         key: &AttachmentKey,
         infra: &ContainerDetails,
     ) -> Result<ContainerDescription> {
-        let mut description = infra.description();
+        let mut description = self.description(infra).await?;
         let mut members = self.list().await?;
         members.retain(|listed| listed.pod == infra.pod);
         if let Some(member) = members.first()

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use weave_cni_server::descriptions::Runtime;
+use weave_cni_server::descriptions::{AttachedContainer, Runtime};
 use weave_flow_log::End;
 use weave_proto::identity::{ContainerIdentity, IdentityTable};
 use weave_proto::local::cni::{AttachmentKey, HostPorts, PortMapping};
@@ -43,8 +43,6 @@ pub struct Identities {
     host_ports: watch::Sender<BTreeMap<IpAddr, Vec<PortMapping>>>,
     /// The interfaces that containers have in other networks, by their host interfaces.
     pub(crate) other_interfaces: watch::Sender<BTreeMap<String, Vec<String>>>,
-    /// The namespaces that have a network policy.
-    pub(crate) policy_namespaces: watch::Sender<BTreeSet<String>>,
     /// Docker's containers of Compose projects that are in no network of weave, by ID.
     pub(super) unattached: watch::Sender<BTreeMap<String, UnattachedContainer>>,
     own_pods: watch::Sender<OwnPods>,
@@ -86,7 +84,6 @@ impl Identities {
             published_ports: watch::Sender::default(),
             host_ports: watch::Sender::default(),
             other_interfaces: watch::Sender::default(),
-            policy_namespaces: watch::Sender::default(),
             unattached: watch::Sender::default(),
             own_pods: watch::Sender::default(),
         }
@@ -157,6 +154,13 @@ impl Identities {
             .as_ref()
             .and_then(|name| self.other_interfaces.borrow().get(name).cloned());
         allocation.other_interfaces = others.unwrap_or_default();
+    }
+
+    /// Returns the containers of a runtime whose networks are unknown or unnamed.
+    pub(super) fn lacking_networks(&self, runtime: Runtime) -> Vec<AttachedContainer> {
+        let local = self.local.borrow();
+        let lacking = local.values().filter(|it| it.attached.runtime() == runtime && it.lacks_networks());
+        lacking.map(|container| container.attached.clone()).collect()
     }
 
     /// Records whether the last request to a runtime's API has failed.

@@ -6,6 +6,8 @@ use weave_cni_server::descriptions::{AttachedContainer, Runtime};
 use weave_flow_log::CONTAINER_NAME_LABEL;
 use weave_policy::{Pod, WorkloadRef, ipv4};
 use weave_proto::identity::{COMPOSE_SERVICE, DEFAULT_NAMESPACE, NOMAD_NAMESPACE};
+use weave_proto::local::cni::ContainerDescription;
+use weave_proto::networks::{MEMBER, Network, is_network_label, network_labels};
 use weave_proto::peer::directory::MAX_NAME_LEN;
 use weave_proto::peer::labels::{
     ContainerLabels, LabelledContainer, MAX_LABEL_BYTES, MAX_LABELS, NAMESPACE_LABEL, are_valid_labels,
@@ -14,6 +16,8 @@ use weave_proto::peer::labels::{
 
 /// How the keys of Compose's own labels begin.
 const COMPOSE_PREFIX: &str = "com.docker.compose.";
+/// How the keys of podman-compose's further labels begin.
+const PODMAN_COMPOSE_PREFIX: &str = "io.podman.compose.";
 pub(super) const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 /// How many characters of its ID name a container that has no name. Runtimes show as many.
 pub(super) const SHORT_ID_LEN: usize = 12;
@@ -29,7 +33,13 @@ pub enum Unidentified {
     Lost,
     #[error("its namespace must have 1 to 63 small letters, digits and hyphens")]
     InvalidNamespace,
-    #[error("it has more than {MAX_LABELS} labels, or more than {MAX_LABEL_BYTES} bytes in them")]
+    #[error(
+        "its image has the label that names its namespace, which an image must not choose (remove it from the image)"
+    )]
+    NamespaceOfImage,
+    #[error(
+        "it has more than {MAX_LABELS} labels and networks, or more than {MAX_LABEL_BYTES} bytes in them"
+    )]
     TooManyLabels,
     #[error("it has no IPv4 address")]
     NoIpv4,
@@ -52,6 +62,20 @@ impl LocalContainer {
     /// Returns the container's name, even if it has no identity.
     pub fn name(&self) -> String {
         name(&self.attached)
+    }
+
+    /// Returns the container's entry in this node's listing. Without an identity, it has only the networks.
+    pub(super) fn listed(&self) -> Option<LabelledContainer> {
+        if let Ok(identity) = &self.identity {
+            return Some(identity.clone());
+        }
+        let address = ipv4(self.attached.port.address)?;
+        Some(LabelledContainer::unlabelled(address, network_labels(&self.attached.networks)))
+    }
+
+    /// Returns whether its networks are unknown, or the name of one.
+    pub(crate) fn lacks_networks(&self) -> bool {
+        self.attached.networks.is_empty() || self.attached.networks.iter().any(Network::is_unnamed)
     }
 
     /// Returns the namespace of the project that has built the image, if the container itself names no
@@ -78,7 +102,7 @@ impl LocalContainer {
 
 fn identify(container: &AttachedContainer) -> Result<LabelledContainer, Unidentified> {
     let mut labels = match &container.description {
-        Some(description) => description.labels.clone(),
+        Some(description) => without_namespace_of_image(description)?,
         None if container.runtime() == Runtime::Other && container.is_recovered() => {
             return Err(Unidentified::Lost);
         }
@@ -100,10 +124,37 @@ fn identify(container: &AttachedContainer) -> Result<LabelledContainer, Unidenti
         labels.retain(|key, _| !key.starts_with(COMPOSE_PREFIX));
     }
     labels.retain(|key, value| is_selectable(key, value));
+    labels.extend(network_labels(&container.networks));
     if !are_valid_labels(&labels) {
         return Err(Unidentified::TooManyLabels);
     }
     Ok(LabelledContainer { address, namespace, name: name(container), labels })
+}
+
+/// Returns a container's labels, without those by which its image would choose a namespace or a project. An image
+/// that was committed from a container has all labels of that one.
+///
+/// # Errors
+/// Returns an error if only such a label names a namespace. The operator may have set it on the container too,
+/// which no runtime shows, so the container must not get the policies of the default namespace either.
+pub(super) fn without_namespace_of_image(
+    description: &ContainerDescription,
+) -> Result<ContainerLabels, Unidentified> {
+    let ContainerDescription { labels, of_image, .. } = description;
+    let is_of_compose = |key: &str| key.starts_with(COMPOSE_PREFIX) || key.starts_with(PODMAN_COMPOSE_PREFIX);
+    // Compose overwrites the project of an image, and gives each container labels that its image cannot have.
+    let is_started_by_compose = labels.keys().any(|key| is_of_compose(key) && !of_image.contains(key));
+    let mut own = labels.clone();
+    own.retain(|key, _| is_started_by_compose || !is_of_compose(key));
+
+    let claimed = named_namespace(&own);
+    own.retain(|key, _| {
+        !(of_image.contains(key) && [NAMESPACE_LABEL, NOMAD_NAMESPACE].contains(&key.as_str()))
+    });
+    if named_namespace(&own).is_none() && claimed.is_some_and(|namespace| namespace != DEFAULT_NAMESPACE) {
+        return Err(Unidentified::NamespaceOfImage);
+    }
+    Ok(own)
 }
 
 /// Returns the namespace and the name that a runtime has passed as those of a pod.
@@ -180,7 +231,7 @@ fn is_only_built_by_compose(labels: &ContainerLabels) -> bool {
 /// start.
 fn is_selectable(key: &str, value: &str) -> bool {
     let is_internal = key.starts_with(COMPOSE_PREFIX) && ![COMPOSE_PROJECT, COMPOSE_SERVICE].contains(&key);
-    is_valid_label(key, value) && key != NAMESPACE_LABEL && !is_internal
+    is_valid_label(key, value) && key != NAMESPACE_LABEL && !is_internal && !is_network_label(key)
 }
 
 /// Returns the pod that stands for a container in policies and flows. It has no address and no node.
@@ -191,11 +242,15 @@ pub(crate) fn to_pod(container: &LabelledContainer) -> Pod {
     let labels = container
         .labels
         .iter()
-        .map(|(key, value)| (key.as_str(), value))
+        // All addresses of a container are one workload, whichever network each is from.
+        .map(|(key, value)| (key.as_str(), if is_network_label(key) { MEMBER } else { value.as_str() }))
         .filter(|(key, _)| *key != CONTAINER_NAME_LABEL);
     // A container that belongs to no service is its own workload, and policies select it by its name.
-    let name_label =
-        if container.is_own_workload() { Some((CONTAINER_NAME_LABEL, &container.name)) } else { None };
+    let name_label = if container.is_own_workload() {
+        Some((CONTAINER_NAME_LABEL, container.name.as_str()))
+    } else {
+        None
+    };
     Pod {
         namespace: container.namespace.as_str().into(),
         name: container.name.as_str().into(),

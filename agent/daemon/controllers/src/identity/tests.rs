@@ -2,6 +2,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use weave_cni_server::descriptions::AttachedContainer;
 use weave_proto::local::cni::{AttachmentKey, ContainerDescription, PodPort};
+use weave_proto::networks::{Network, network_labels};
 use weave_proto::peer::directory::Content as _;
 use weave_proto::peer::labels::{NAMESPACE_LABEL, NodeLabels};
 
@@ -16,6 +17,7 @@ pub(crate) fn container(number: u8, name: &str, labels: &[(&str, &str)]) -> Loca
     let labels = labels.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect();
     LocalContainer::new(AttachedContainer {
         has_lost_interface: false,
+        networks: Vec::new(),
         key: AttachmentKey { container: "0123456789abcdef".to_owned(), interface: "eth0".to_owned() },
         port: PodPort {
             host_interface: format!("veth{number}"),
@@ -24,7 +26,7 @@ pub(crate) fn container(number: u8, name: &str, labels: &[(&str, &str)]) -> Loca
             netns: "/run/netns/test".to_owned(),
             pod: None,
         },
-        description: Some(ContainerDescription { name: Some(name.to_owned()), labels }),
+        description: Some(ContainerDescription { name: Some(name.to_owned()), labels, ..Default::default() }),
     })
 }
 
@@ -80,4 +82,38 @@ fn allocation_of_nomad_without_its_namespace_is_recognised() {
     assert!(lacks_namespace(id, &[]));
     assert!(!lacks_namespace(id, &[("com.hashicorp.nomad.namespace", "default")]));
     assert!(!lacks_namespace("blue", &[]));
+}
+
+#[test]
+fn labels_of_an_image_choose_no_namespace() {
+    let namespace = |own: &[(&str, &str)], of_image: &[(&str, &str)]| {
+        let mut attached = container(1, "job", &[own, of_image].concat()).attached;
+        attached.description.as_mut().unwrap().of_image = of_image.iter().map(|it| it.0.to_owned()).collect();
+        LocalContainer::new(attached).identity.map(|it| it.namespace)
+    };
+    let (project, hash) = ("com.docker.compose.project", "com.docker.compose.config-hash");
+    let shop = (NAMESPACE_LABEL, "shop");
+    assert_eq!(namespace(&[(project, "sandbox"), (hash, "1f")], &[shop]).unwrap(), "sandbox");
+    assert_eq!(
+        namespace(&[(hash, "1f")], &[(project, "shop")]).unwrap(),
+        "shop",
+        "built and started by Compose"
+    );
+    assert_eq!(namespace(&[], &[(project, "shop"), (hash, "1f")]).unwrap(), "default");
+    for label in [shop, ("com.hashicorp.nomad.namespace", "shop")] {
+        assert_eq!(namespace(&[], &[label]), Err(Unidentified::NamespaceOfImage));
+    }
+}
+
+#[test]
+fn listing_has_the_real_networks_even_without_an_identity() {
+    let mut attached = container(1, "web", &[("works.weave.network/shop_back", "true")]).attached;
+    attached.networks = vec![Network::default()];
+    let expected = network_labels(&attached.networks);
+    assert_eq!(LocalContainer::new(attached.clone()).listed().unwrap().labels, expected);
+
+    attached.description.as_mut().unwrap().labels.insert(NAMESPACE_LABEL.into(), "Invalid".into());
+    let listed = LocalContainer::new(attached).listed().unwrap();
+    assert_eq!((listed.unlabelled_address(), &listed.labels), (Some([10, 32, 0, 1].into()), &expected));
+    assert!(NodeLabels { containers: vec![listed], ..NodeLabels::default() }.is_valid());
 }

@@ -10,15 +10,15 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use weave_cni_server::descriptions::{AttachedContainer, Runtime};
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
-use weave_dns::{NameRegistry, ServiceRegistry};
+use weave_dns::NameRegistry;
 use weave_event_loop::EventLoopHandle;
 use weave_policy::ipv4;
 use weave_proto::local::cni::{AttachmentKey, ContainerDescription};
+use weave_proto::networks::network_labels;
 use weave_proto::peer::labels::{MAX_CONTAINERS, MAX_EXTRA_ADDRESSES, NodeLabels};
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::{NodeSnapshot, Router};
 
-use super::compose;
 use super::registry::{Identities, LocalContainers};
 use super::rules::{LocalContainer, Unidentified, merged_projects_warning};
 use super::updates::UpdateRequests;
@@ -55,7 +55,6 @@ pub struct IdentityTracker<A, P> {
     pub identities: Identities,
     pub cni: Arc<Cni<A, P>>,
     pub dns_names: Option<NameRegistry>,
-    pub dns_services: Option<ServiceRegistry>,
     pub event_loop: EventLoopHandle,
     pub requests: UpdateRequests,
     pub snapshots: watch::Receiver<Option<NodeSnapshot>>,
@@ -99,9 +98,6 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
     /// Derives the identities of this node's containers, and publishes them to the router and to the agent.
     async fn update_local(&self, state: &mut LocalState) -> Result<()> {
         let mut local = self.read_containers().await?;
-        for container in local.values() {
-            self.add_dependencies(container);
-        }
         state.next_deadline = self.mark_pending(&mut local, &mut state.deadlines);
 
         let listing = self.listing(&local);
@@ -119,6 +115,13 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
         for mut attached in self.cni.containers().await? {
             if attached.description.is_none() {
                 attached.description = self.description_without_file(&attached);
+            }
+            // A DEL removes the file before the address. The container must not join all networks meanwhile.
+            if attached.networks.is_empty()
+                && let Some(known) = self.identities.local.borrow().get(&attached.key)
+                && known.attached.port == attached.port
+            {
+                attached.networks.clone_from(&known.attached.networks);
             }
             containers.insert(attached.key.clone(), LocalContainer::new(attached));
         }
@@ -164,19 +167,6 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
         }
     }
 
-    /// Reports the services on which a container depends to DNS. That must precede publishing the container's
-    /// identity, because DNS holds its first query only until then.
-    fn add_dependencies(&self, container: &LocalContainer) {
-        if let Some(services) = &self.dns_services
-            && let Some(description) = &container.attached.description
-            && let Ok(identity) = &container.identity
-        {
-            for name in compose::dependencies(&description.labels) {
-                services.add(name, &identity.namespace);
-            }
-        }
-    }
-
     /// Marks the containers whose descriptions are still expected. Returns when the first of them stops being
     /// pending.
     fn mark_pending(&self, local: &mut LocalContainers, deadlines: &mut Deadlines) -> Option<Instant> {
@@ -195,7 +185,7 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
 
     /// Returns what this node lists for its peers.
     fn listing(&self, local: &LocalContainers) -> NodeLabels {
-        let containers = local.values().filter_map(|container| container.identity.clone().ok());
+        let containers = local.values().filter_map(LocalContainer::listed);
         let snapshot = self.snapshots.borrow();
         let extra_addresses = snapshot.iter().flat_map(|snapshot| snapshot.extra_addresses.iter().copied());
         NodeLabels {
@@ -214,6 +204,9 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
             // In the table, `None` stands for a container whose identity is pending.
             if identity.is_ok() || *is_pending {
                 table.local.insert(attached.port.address, identity.clone().ok());
+            }
+            if identity.is_err() {
+                table.unlabelled.insert(attached.port.address, network_labels(&attached.networks));
             }
         }
         let containers = table.local.values().flatten().chain(table.remote().map(|(_, container)| container));

@@ -42,12 +42,18 @@ impl Objects {
             }
             for route in &snapshot.table.routes {
                 objects.add_node_address(route.peer, route.overlay);
+                let extra_addresses = &snapshot.peer_extra_addresses;
+                for &address in
+                    route.ranges.iter().flat_map(|range| extra_addresses.range(range.first()..=range.last()))
+                {
+                    objects.add_node_address(route.peer, address);
+                }
             }
         }
         objects
     }
 
-    /// Adds the ranges and the extra addresses of the peers that list their containers. Any other address in
+    /// Adds the ranges of the peers that list their containers. Any other address in
     /// these ranges is a container whose labels have not arrived.
     pub(super) fn add_labelling_peers(
         &mut self,
@@ -55,10 +61,7 @@ impl Objects {
         snapshot: &NodeSnapshot,
     ) {
         for route in &snapshot.dual_stack_table().routes {
-            if let Some(extra_addresses) = peers.get(&route.peer) {
-                for &address in extra_addresses {
-                    self.add_node_address(route.peer, address);
-                }
+            if peers.contains_key(&route.peer) {
                 let ranges = self.cluster.container_ranges.get_or_insert_default();
                 for &range in route.ranges.iter() {
                     ranges.insert(range.into());
@@ -118,7 +121,7 @@ impl Objects {
     }
 
     /// Returns an IPv4 address and, if containers have IPv6, the address that follows from it.
-    fn with_twin(&self, address: IpAddr) -> Vec<IpAddr> {
+    pub(super) fn with_twin(&self, address: IpAddr) -> Vec<IpAddr> {
         let mut addresses = vec![address];
         if let Some(range) = self.ipv6
             && let Some(twin) = range.address(address)

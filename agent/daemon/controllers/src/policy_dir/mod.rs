@@ -1,4 +1,5 @@
-//! Enforces network policies without Kubernetes (`--policy-dir`, `weave policy apply`).
+//! Enforces network policies without Kubernetes (`--policy-dir`, `weave policy apply`), and separates the
+//! [`networks`] of containers.
 //!
 //! The policy engine decides by the objects of a cluster. This module makes these objects from three sources:
 //!
@@ -18,6 +19,7 @@ mod cluster;
 mod content;
 mod folder;
 mod mesh;
+mod networks;
 mod node_names;
 mod other_networks;
 mod peers;
@@ -40,11 +42,12 @@ use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use tokio::task::block_in_place;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
+use weave_dns::ServiceRegistry;
 use weave_event_loop::{EventLoopHandle, MembersReceiver};
 use weave_node::policy::{PacketHold, PolicyHandle};
 use weave_policy::Compiler;
-use weave_proto::PeerName;
 use weave_proto::identity::IdentityTable;
+use weave_proto::{Nickname, PeerName};
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::{NodeSnapshot, Router};
 use weave_state_files::data_dir::DataFile;
@@ -54,6 +57,7 @@ use self::content::FolderPolicies;
 pub use self::folder::{Folder, FolderContent};
 pub use self::mesh::MeshPolicies;
 pub(crate) use self::mesh::{Interim, Joined};
+use self::networks::{Containers, KnownNetworks};
 pub use self::peers::PeerPolicies;
 use self::references::ReferenceMonitor;
 use crate::exits::ExitsHandle;
@@ -71,6 +75,10 @@ pub struct PolicyDir<A, P> {
     pub event_loop: EventLoopHandle,
     pub engine: PolicyHandle,
     pub exits: ExitsHandle,
+    /// `None` without a DNS server.
+    pub dns_services: Option<ServiceRegistry>,
+    /// False on a node without a source of policies.
+    pub expects_policies: bool,
     pub requests: UpdateRequests,
     /// Gets the hash of the policies, which peers compare with their own.
     pub policy_hash: watch::Sender<Option<u64>>,
@@ -89,6 +97,7 @@ struct MeshSnapshot {
     /// The peers that list their containers, each with its extra addresses.
     peers: BTreeMap<PeerName, Vec<IpAddr>>,
     identities: IdentityTable,
+    older_peers: BTreeMap<PeerName, Nickname>,
     host_names: node_names::HostNames,
 }
 
@@ -97,6 +106,7 @@ impl MeshSnapshot {
         Self {
             peers: router.labelling_peers(),
             identities: router.remote_identities(),
+            older_peers: router.peers_without_networks(),
             host_names: node_names::read(router),
         }
     }
@@ -137,22 +147,18 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
     ) -> impl Future<Output = Result<()>> + use<A, P> {
         let mut sources =
             PolicySources { mesh: mesh.subscribe(), folder: folder.as_ref().map(Folder::subscribe) };
-        self.publish_hash_and_namespaces(sources.current().as_ref());
+        self.publish_hash(sources.current().as_ref());
         if let Some(folder) = &folder {
             folder.report(&sources.mesh, &self.notes);
         }
         self.run(folder, sources)
     }
 
-    /// Publishes the hash of the policies and their namespaces, if the policies have changed.
-    fn publish_hash_and_namespaces(&self, policies: Option<&FolderPolicies>) {
+    /// Publishes the hash of the policies, if they have changed.
+    fn publish_hash(&self, policies: Option<&FolderPolicies>) {
         let hash = policies.map(FolderPolicies::hash);
         let has_changed = *self.policy_hash.borrow() != hash;
         if has_changed {
-            let names = policies.into_iter().flat_map(|folder| folder.policies.keys());
-            self.identities
-                .policy_namespaces
-                .send_replace(names.map(|name| String::from(&*name.namespace)).collect());
             self.policy_hash.send_replace(hash);
         }
     }
@@ -194,30 +200,54 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         let mut local = self.identities.local();
         let hold = PacketHold::default();
         let mut held = BTreeSet::new();
+        let mut known_networks = KnownNetworks::default();
         let mut checked_hash = None;
         loop {
             let in_force = policies.current();
-            self.publish_hash_and_namespaces(in_force.as_ref());
+            self.publish_hash(in_force.as_ref());
             let in_force = match in_force {
                 None if policies.folder.is_some() => self.engine.read(enforced_policies).await,
                 known => known,
             };
             let snapshot = self.snapshots.borrow_and_update().clone();
             self.label_changes.mark_unchanged();
-            let MeshSnapshot { peers, identities, host_names } =
+            let MeshSnapshot { peers, identities, older_peers, host_names } =
                 self.event_loop.read(MeshSnapshot::read).await?;
-            let delay = if peers.is_empty() { Duration::ZERO } else { GOSSIP_DELAY };
+            let own = local.borrow_and_update().clone();
+            let containers = Containers { local: &own, remote: &identities, older_peers: &older_peers };
+            let is_separating = containers.need_separation();
+            if is_separating && snapshot.is_none() {
+                // The rules of the last run stay until the pod CIDR and the nodes are known.
+                self.snapshots.changed().await?;
+                continue;
+            }
+            self.notes.set(ProblemKind::UnknownNetworks, containers.warning(is_separating));
+            let has_other_nodes = snapshot.as_ref().is_some_and(|snapshot| !snapshot.table.routes.is_empty());
+            let is_judged_elsewhere = !peers.is_empty() || (is_separating && has_other_nodes);
+            let delay = if is_judged_elsewhere { GOSSIP_DELAY } else { Duration::ZERO };
 
             let mut objects = Objects::new(in_force.unwrap_or_default(), self.me, snapshot.as_ref());
             if let Some(snapshot) = &snapshot {
                 objects.add_labelling_peers(&peers, snapshot);
+                objects.cluster.separation = is_separating.then(|| containers.separation(self.me, snapshot));
             }
             objects.name_nodes(host_names);
             objects.cluster.resolvers.extend(host_resolvers.borrow_and_update().iter());
-            add_containers(&mut objects, &local.borrow_and_update(), &identities);
+            if self.expects_policies || is_separating {
+                add_containers(&mut objects, &own, &identities);
+            }
             // Without policies and routes, no packet needs to wait for labels.
             if objects.cluster.policies.is_empty() && !self.exits.has_routes() {
-                objects.pending.clear();
+                let unnamed = own.values().filter(|it| is_separating && it.is_pending && it.lacks_networks());
+                objects.pending =
+                    unnamed.flat_map(|it| objects.with_twin(it.attached.port.address)).collect();
+            }
+            let mut newcomers = known_networks.update(&own);
+            newcomers.retain(|_| is_separating && has_other_nodes);
+            let newcomers =
+                BTreeSet::from_iter(newcomers.into_iter().flat_map(|address| objects.with_twin(address)));
+            if let Some(dns) = &self.dns_services {
+                dns.set_allowed_outside(networks::allowed_outside(&objects.cluster, &self.me.to_string()));
             }
 
             // The engine itself reports an error in the status.
@@ -229,6 +259,10 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
                 tracing::debug!(%error, "releasing the first packets of containers without their routes");
             }
             held.clone_from(&objects.pending);
+            if !newcomers.is_subset(&objects.pending) {
+                // Other nodes drop their packets until their networks have arrived. The next call sets the delay.
+                self.hold_packets(&hold, &(&newcomers | &objects.pending), delay);
+            }
             self.hold_packets(&hold, &objects.pending, delay);
             // Before the first snapshot, the nodes have no addresses, so references to them cannot be checked.
             if snapshot.is_some() {
@@ -270,7 +304,7 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
 
         let warning = result.err().map(|error| {
             format!(
-                "new containers of Docker and podman can lose their first packets, because the kernel cannot delay them: \
+                "new containers can lose their first packets, because the kernel cannot delay them: \
                  {error}; it needs the modules nft_compat, xt_NFQUEUE and nfnetlink_queue"
             )
         });

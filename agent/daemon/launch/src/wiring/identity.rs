@@ -64,13 +64,11 @@ impl Wiring {
         cni: Arc<Cni<AllocatorAdapter, NodeAdapter>>,
         requests: UpdateRequests,
         policy_hash: watch::Receiver<Option<u64>>,
-        dns_services: Option<ServiceRegistry>,
     ) {
         let tracker = IdentityTracker {
             identities: self.identities.clone(),
             cni,
             dns_names: self.dns_names.clone(),
-            dns_services,
             event_loop: self.event_loop.clone(),
             requests,
             snapshots: self.snapshots.clone(),

@@ -8,6 +8,7 @@ use weave_controllers::attachment::adapters::{AllocatorAdapter, NodeAdapter};
 use weave_controllers::exits::ExitsHandle;
 use weave_controllers::identity::UpdateRequests;
 use weave_controllers::policy_dir::{Folder, MeshPolicies, PeerPolicies, PolicyDir};
+use weave_dns::ServiceRegistry;
 use weave_node::policy::PolicyHandle;
 use weave_proto::peer::members::PolicyBundle;
 use weave_settings::Settings;
@@ -30,6 +31,7 @@ pub(super) struct PolicyDirParts {
     pub(super) cni: Arc<Cni<AllocatorAdapter, NodeAdapter>>,
     pub(super) engine: PolicyHandle,
     pub(super) exits: ExitsHandle,
+    pub(super) dns_services: Option<ServiceRegistry>,
     pub(super) requests: UpdateRequests,
     /// Where the task publishes the hash of its policies.
     pub(super) policy_hash: watch::Sender<Option<u64>>,
@@ -70,7 +72,7 @@ impl Wiring {
         parts: PolicyDirParts,
         mesh_policies: &MeshPolicies,
     ) {
-        let PolicyDirParts { folder, cni, engine, exits, requests, policy_hash } = parts;
+        let PolicyDirParts { folder, cni, engine, exits, dns_services, requests, policy_hash } = parts;
         let task = PolicyDir {
             me: self.status.borrow().name,
             identities: self.identities.clone(),
@@ -79,6 +81,8 @@ impl Wiring {
             event_loop: self.event_loop.clone(),
             engine,
             exits,
+            dns_services,
+            expects_policies: settings.has_container_policies(),
             requests,
             snapshots: self.snapshots.clone(),
             label_changes: self.label_changes.clone(),

@@ -4,7 +4,6 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use tokio::sync::mpsc;
-use weave_node::net::FailClosed;
 use weave_node::policy::table::PolicyTable;
 use weave_node::policy::{self, PolicyEngine, PolicyHandle};
 use weave_policy::Change;
@@ -46,8 +45,8 @@ pub(super) struct EngineAccess {
 }
 
 impl Wiring {
-    /// Starts the engine for the policies of a cluster or of a folder. Without either, removes those of an
-    /// earlier run.
+    /// Starts the engine for the policies of a cluster or of a folder, and for the networks of containers.
+    /// Without policies, removes those of an earlier run.
     pub(super) fn spawn_policy_engine(
         &mut self,
         settings: &Settings,
@@ -63,12 +62,12 @@ impl Wiring {
                 .and_then(|mut table| table.remove())
                 .context(NO_ACCESS)?;
             Ok(EngineAccess::default())
-        } else if settings.has_container_policies() {
+        } else {
+            if !settings.has_container_policies() {
+                remove_earlier_policies(&self.paths.data_dir)?;
+            }
             // The directory of labels has all containers, so the engine needs no announcements of pods.
             self.spawn_engine(settings, PodChannels::closed())
-        } else {
-            remove_earlier_policies(&self.paths.data_dir, self.node.policy_rules())?;
-            Ok(EngineAccess::default())
         }
     }
 
@@ -79,6 +78,9 @@ impl Wiring {
         let inputs = policy::Inputs { changes, announced, new_pods, notes, routing_rules };
         let (mut engine, handle) =
             PolicyEngine::new(&self.paths.data_dir, self.paths.names, inputs).context(NO_ACCESS)?;
+        if !settings.kubernetes.kubernetes && !settings.has_container_policies() {
+            engine.expect_no_policies();
+        }
         engine.set_pod_cidr(settings.network.range);
         engine.configure_domains(settings.domains.options(derived::pod_network(settings)));
         if settings.multicast_rate().is_some() {
@@ -95,15 +97,13 @@ impl Wiring {
     }
 }
 
-/// Removes the rules and the files of an earlier run that had the policy engine.
-fn remove_earlier_policies(data_dir: &Path, routing_rules: FailClosed) -> Result<()> {
-    if FOLDER_POLICIES.at(data_dir).exists() || ENFORCED_POLICIES.at(data_dir).exists() {
+/// Removes the files with the policies of an earlier run. The engine removes their rules.
+fn remove_earlier_policies(data_dir: &Path) -> Result<()> {
+    if FOLDER_POLICIES.at(data_dir).exists() {
         tracing::info!("network policies are no longer enforced, because --policy-dir is not set");
-        let failed = "cannot remove the network policies of the last run";
-        PolicyTable::open(routing_rules).and_then(|mut table| table.remove()).context(failed)?;
-        for file in [ENFORCED_POLICIES, RESOLUTIONS, FOLDER_POLICIES] {
-            file.at(data_dir).remove()?;
-        }
+    }
+    for file in [ENFORCED_POLICIES, RESOLUTIONS, FOLDER_POLICIES] {
+        file.at(data_dir).remove()?;
     }
     Ok(())
 }

@@ -108,31 +108,26 @@ impl Wiring {
         node.identity_updates = Some(identity_updates);
         node.is_compared = self.spawn_peer_policies(policy_sources.folder.as_ref());
 
-        let (policy_updates, policy_requests) = if settings.has_container_policies() {
-            let (updates, requests) = ContainerUpdates::new("the network policies are not in force yet");
-            node.policy_scope = PolicyScope::Containers(updates.clone());
-            (Some(updates), Some(requests))
-        } else {
-            (None, None)
-        };
+        let (policy_updates, requests) = ContainerUpdates::new("the network policies are not in force yet");
+        node.policy_scope = PolicyScope::Containers(policy_updates.clone());
         let cni = self.new_cni(node);
 
         let mesh_policies = self.open_mesh_policies(&policy_sources);
         let (hash_sender, policy_hash) = watch::channel(None);
-        if let Some(requests) = policy_requests {
-            let parts = PolicyDirParts {
-                folder: policy_sources.folder,
-                cni: Arc::clone(&cni),
-                engine: traffic.policies.clone(),
-                exits: traffic.exits.clone(),
-                requests,
-                policy_hash: hash_sender,
-            };
-            self.spawn_policy_dir(settings, parts, &mesh_policies);
-        }
+        let parts = PolicyDirParts {
+            folder: policy_sources.folder,
+            cni: Arc::clone(&cni),
+            engine: traffic.policies.clone(),
+            exits: traffic.exits.clone(),
+            dns_services: dns_services.clone(),
+            requests,
+            policy_hash: hash_sender,
+        };
+        self.spawn_policy_dir(settings, parts, &mesh_policies);
+        let policy_updates = settings.has_container_policies().then_some(policy_updates);
         self.spawn_list_follower(follower, mesh_policies, policy_updates);
 
-        self.spawn_identities(Arc::clone(&cni), identity_requests, policy_hash.clone(), dns_services.clone());
+        self.spawn_identities(Arc::clone(&cni), identity_requests, policy_hash.clone());
         self.spawn_runtimes(settings, &cni, policy_hash, dns_services)?;
         self.spawn_cni_socket(cni)
     }

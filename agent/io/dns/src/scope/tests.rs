@@ -1,9 +1,11 @@
+use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
 use weave_proto::identity::COMPOSE_SERVICE;
+use weave_proto::networks::{Network, network_labels};
 use weave_proto::peer::GossipVersion;
 use weave_proto::peer::ipam::Signature;
 use weave_proto::peer::labels::{LabelledContainer, NodeLabels};
@@ -25,7 +27,6 @@ pub(crate) struct Knowledge {
     pub(crate) listings: Vec<Listing>,
     pub(crate) identities: IdentityTable,
     pub(crate) services: Services,
-    pub(crate) networks: ClientNetworks,
     pub(crate) nodes: NodeNames,
     pub(crate) is_starting: bool,
 }
@@ -39,7 +40,7 @@ impl Knowledge {
             listings,
             identities,
             services,
-            networks: &self.networks,
+            is_allowed_outside: false,
             nodes,
             is_starting: self.is_starting,
         })
@@ -55,6 +56,17 @@ impl Knowledge {
 
     fn learn(&mut self, today: u64) {
         self.services.learn(&Vec::from_iter(&self.listings), &self.identities, today);
+    }
+
+    /// Lists the container at `address` with only its networks, first that of the address.
+    fn connect(&mut self, address: impl Into<IpAddr>, networks: &[&str]) {
+        let network = |name: &&str| Network { name: (*name).to_owned(), is_internal: *name == "closed" };
+        let labels = network_labels(&Vec::from_iter(networks.iter().map(network)));
+        let address = address.into();
+        match self.identities.local.get_mut(&address) {
+            Some(Some(identity)) => identity.labels.extend(labels),
+            Some(None) | None => drop(self.identities.unlabelled.insert(address, labels)),
+        }
     }
 
     fn start_web(&mut self) {
@@ -113,6 +125,37 @@ fn announced_service_hides_other_projects_until_it_expires() {
     known.learn(100);
     known.start_web();
     assert_eq!(known.ask(WEB, "db"), Some(of_blog));
+}
+
+#[test]
+fn short_name_has_only_the_addresses_in_shared_networks() {
+    let (mut known, of_blog) = next_to_blog();
+    known.connect(WEB, &["front"]);
+    known.identities.separating_peers.insert(known.listings[0].owner);
+    assert_eq!(known.ask(WEB, "db"), None, "its networks are on their way");
+    known.connect([10, 40, 0, 2], &["back", "front"]);
+    assert_eq!(known.ask(WEB, "db"), Some([].into()), "the name is that of its address in another network");
+    assert_eq!(known.ask(WEB, "db.blog").as_ref(), Some(&of_blog));
+    assert_eq!(known.ask(OUTSIDER, "db").as_ref(), Some(&of_blog), "a node is in all networks");
+    known.connect([10, 40, 0, 2], &["front", "back"]);
+    assert_eq!(known.ask(WEB, "db"), Some(of_blog));
+
+    let address = [192, 0, 2, 7].into();
+    known
+        .listings
+        .push(sorted_listing(vec![NameEntry { container: String::new(), ..entry("printer", address) }]));
+    assert_eq!(known.ask(WEB, "printer"), Some([address].into()));
+}
+
+#[test]
+fn only_a_client_of_internal_networks_is_confined() {
+    let mut known = Knowledge::default();
+    known.connect(WEB, &["closed"]);
+    known.connect(OUTSIDER, &["closed", "front"]);
+    assert_eq!(
+        [WEB, OUTSIDER].map(|client| known.with_scope(client, |scope| scope.is_confined())),
+        [true, false]
+    );
 }
 
 #[test]
@@ -180,7 +223,9 @@ fn dotted_name_holds_only_in_its_project_while_it_runs() {
 fn name_with_a_network_holds_only_for_its_members() {
     let (mut known, _) = next_to_blog();
     known.listings.push(listing(&[("db", "10.40.0.4"), ("shop-db-1", "10.40.0.4")]));
-    known.networks.insert(WEB.into(), ["shop_back".to_owned(), "My.Net".to_owned()].into());
+    known.connect(WEB, &["shop_back", "My.Net"]);
+    known.connect([10, 40, 0, 2], &["blog_default"]);
+    known.connect([10, 40, 0, 4], &[]);
     let ask = |client, name: &str| {
         known.with_scope(client, |scope| scope.resolve_outside_domain(name).map(Meaning::into_addresses))
     };
@@ -228,7 +273,7 @@ enum Event {
     NodeIsLost(u8),
     AgentRestarts,
     ClientRestarts,
-    ClientIsIdentified { depends_on_db: bool },
+    ClientIsIdentified { has_run_db: bool },
 }
 
 fn event() -> impl Strategy<Value = Event> {
@@ -241,7 +286,7 @@ fn event() -> impl Strategy<Value = Event> {
         1 => (0..NODE_COUNT).prop_map(Event::NodeIsLost),
         1 => Just(Event::AgentRestarts),
         1 => Just(Event::ClientRestarts),
-        3 => proptest::bool::weighted(0.1).prop_map(|depends_on_db| Event::ClientIsIdentified { depends_on_db }),
+        3 => proptest::bool::weighted(0.1).prop_map(|has_run_db| Event::ClientIsIdentified { has_run_db }),
     ]
 }
 
@@ -278,8 +323,8 @@ impl History {
                 (self.named, self.client) = (BTreeMap::new(), None);
             }
             Event::ClientRestarts => self.client = None,
-            Event::ClientIsIdentified { depends_on_db } => {
-                if depends_on_db {
+            Event::ClientIsIdentified { has_run_db } => {
+                if has_run_db {
                     self.known.services.add_local("db", "shop", 0);
                 }
                 self.client = Some(identity("shop", "web", WEB));
@@ -313,7 +358,7 @@ proptest! {
             history.apply(event);
             let (own, other) = (history.addresses_of("shop"), history.addresses_of("blog"));
             let all: BTreeSet<IpAddr> = history.named.values().map(|db| db.address.into()).collect();
-            has_db |= !own.is_empty() || matches!(event, Event::ClientIsIdentified { depends_on_db: true });
+            has_db |= !own.is_empty() || matches!(event, Event::ClientIsIdentified { has_run_db: true });
             let answer = history.known.ask(WEB, "db");
             if history.client.is_some() {
                 prop_assert_eq!(answer.as_ref(), Some(if has_db { &own } else { &all }));

@@ -2,6 +2,7 @@
 //! ([`super::table`]) judges only the first packet of each.
 
 use std::io;
+use std::net::IpAddr;
 
 use weave_kernel::Netlink;
 use weave_kernel::conntrack::{self, Tuple};
@@ -15,7 +16,8 @@ pub(super) struct CutCounts {
     pub(super) resumed: usize,
 }
 
-/// Stops the existing connections whose first packet `is_allowed` refuses, and lets the others continue.
+/// Stops the existing connections whose first packet `is_allowed` refuses, and lets the others continue. It also
+/// gets the destination before translation.
 ///
 /// Forbidden connections get a label, and the table drops their packets in both directions. Deleting their
 /// tracking entries would not stop them: the next packet from the server creates the entry again with the
@@ -27,16 +29,19 @@ pub(super) struct CutCounts {
 pub(super) fn cut_forbidden(
     netfilter: &Netlink,
     families: &[IpFamily],
-    mut is_allowed: impl FnMut(&Packet) -> bool,
+    mut is_allowed: impl FnMut(&Packet, IpAddr) -> bool,
 ) -> io::Result<CutCounts> {
     let mut is_forbidden = |original: Tuple, replies: Tuple| {
         // The table sees the translated destination, from which replies come, and the original source.
-        !is_allowed(&Packet {
-            source: original.source,
-            destination: replies.source,
-            protocol: nftables::protocol(original.protocol),
-            port: replies.source_port,
-        })
+        !is_allowed(
+            &Packet {
+                source: original.source,
+                destination: replies.source,
+                protocol: nftables::protocol(original.protocol),
+                port: replies.source_port,
+            },
+            original.destination,
+        )
     };
     let mut result = CutCounts::default();
     for &family in families {

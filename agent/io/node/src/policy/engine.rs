@@ -97,6 +97,10 @@ pub struct PolicyEngine {
     container_names: Option<ContainerNames>,
     /// `None` if multicast is off.
     multicast_range: Option<Cidr>,
+    /// False on a node without a source of policies, which has rules only to separate networks.
+    expects_policies: bool,
+    /// Whether the kernel may have the table or its routing rules.
+    has_table: bool,
     startup: Startup,
     /// Lets a [`PolicyHandle`] name the cause of a timeout.
     awaits_policies: Arc<AtomicBool>,
@@ -112,7 +116,7 @@ pub struct PolicyEngine {
     denials_due: Instant,
     enforcement: Enforcement,
     unknown_pods: UnknownPods,
-    status: watch::Sender<PolicyStatus>,
+    status: watch::Sender<Option<PolicyStatus>>,
 }
 
 impl PolicyEngine {
@@ -127,7 +131,7 @@ impl PolicyEngine {
         let (saved, cluster) = SavedState::open(data_dir, &notes);
         // Only an agent without Kubernetes sets `container_ranges`. If the node has joined a cluster since
         // the last run, nothing would ever replace the saved ones.
-        let cluster = cluster.map(|saved| ClusterState { container_ranges: None, ..saved });
+        let cluster = cluster.map(|saved| ClusterState { container_ranges: None, separation: None, ..saved });
         let now = Instant::now();
 
         let table = PolicyTable::open(inputs.routing_rules.clone())?;
@@ -149,6 +153,8 @@ impl PolicyEngine {
             pods: Pods::default(),
             container_names: None,
             multicast_range: None,
+            expects_policies: true,
+            has_table: true,
             waiting: Vec::new(),
             // The agent may have ended between a change and the search.
             cut_job: PacedJob::new(CUT_PAUSE, Duration::ZERO, now),
@@ -169,6 +175,17 @@ impl PolicyEngine {
         Ok((engine, handle))
     }
 
+    /// Makes the engine keep its table in the kernel only while there are networks to separate. Must precede
+    /// [`Self::cover_multicast`].
+    pub fn expect_no_policies(&mut self) {
+        self.expects_policies = false;
+        self.publish();
+    }
+
+    const fn needs_table(&self) -> bool {
+        self.expects_policies || self.compiler.cluster().separation.is_some()
+    }
+
     /// Applies the policies to multicast between the pods of `range`, too. Until they are known, the kernel
     /// drops it.
     ///
@@ -177,7 +194,11 @@ impl PolicyEngine {
     pub fn cover_multicast(&mut self, range: Cidr) -> io::Result<()> {
         self.multicast_range = Some(range);
         self.update_attached();
-        lock(&self.table).prepare_multicast(self.compiler.compile().names)
+        let mut table = lock(&self.table);
+        if !self.expects_policies && !table.exists()? {
+            return Ok(());
+        }
+        table.prepare_multicast(self.compiler.compile().names)
     }
 
     /// Sets the pod CIDR. See [`Compiler::set_pod_cidr`].
@@ -283,7 +304,7 @@ impl PolicyEngine {
     /// Schedules a write, unless the policies are unknown. The next run would take such a file for a cluster
     /// without policies.
     fn schedule_save(&mut self, changed: Changed) {
-        if self.startup.knows_policies() {
+        if self.startup.knows_policies() && self.needs_table() {
             self.saved.mark_changed(changed);
         }
     }
@@ -385,7 +406,9 @@ impl PolicyEngine {
 
         if self.denials_due <= now {
             self.denials_due = now + DENIALS_INTERVAL;
-            self.read_denials();
+            if self.has_table {
+                self.read_denials();
+            }
             self.publish();
             self.update_warnings(now);
         }

@@ -171,6 +171,10 @@ kinds! {
         UnconfinedContainers: Warning,
         /// podman does not report its containers' labels.
         PodmanLabels: Warning,
+        /// The networks of some containers are not known, or older agents do not separate them.
+        UnknownNetworks: Warning,
+        /// The names of Docker's networks cannot be saved.
+        UnsavedNetworks: Warning,
         /// A container of Docker uses the network of a container in another namespace.
         DockerSharedNetwork: Warning,
         /// A container of podman uses the network of a container or pod in another namespace.

@@ -64,9 +64,6 @@ files! {
     FOLDER_POLICIES: "policy-dir.json", "the last good network policies", unsaved: Some(ProblemKind::UnsavedPolicies);
     PEER_LABELS: "peer-labels.json", "the labels of other nodes' containers", unsaved: Some(ProblemKind::UnsavedLabels);
     ROUTES: "routes.json", "the routes from Kubernetes", unsaved: Some(ProblemKind::UnsavedRoutes);
-    DOCKER_NETWORKS: "docker-networks.json", "the options of Docker's networks",
-        damaged_name: Some("docker-networks.damaged"),
-        loss: "the networks have lost their options, so create them again";
     RESOLUTIONS: "domain-addresses.jsonl", "the resolved addresses";
     DNS_NAMES: "dns-names.json", "the DNS names",
         damaged_name: Some("dns-names.damaged"),
@@ -74,6 +71,10 @@ files! {
         unread: ProblemKind::UnreadNames,
         unsaved: Some(ProblemKind::UnsavedNames);
     DNS_SERVICES: "dns-services.json", "the services of each namespace", unsaved: Some(ProblemKind::UnsavedServices);
+    DOCKER_NETWORKS: "docker-networks.json", "the options of Docker's networks",
+        damaged_name: Some("docker-networks.damaged"),
+        loss: "the networks have lost their options, so create them again",
+        unsaved: Some(ProblemKind::UnsavedNetworks);
     POLICY_REFERENCES: "policy-references.json", "what the policies refer to", unsaved: Some(ProblemKind::UnsavedReferences);
     FLOW_LOG: "flow-log/flows", "the flow log",
         header: "weave flow log, format 1\n",

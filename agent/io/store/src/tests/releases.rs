@@ -148,6 +148,7 @@ async fn released_files_next_to_the_store_are_read_whole() {
         data_dir::LAST_SEEN,
         data_dir::IPV6_RANGES,
         data_dir::DNS_SERVICES,
+        data_dir::DOCKER_NETWORKS,
         data_dir::SECRET_HISTORY,
         data_dir::USED_TOKENS,
         data_dir::RESTORE,

@@ -122,6 +122,11 @@ fn load(list: &mut Message, field: &Field, to: Register) {
             data.number(NFTA_CT_DREG, register);
             data.number(NFTA_CT_KEY, key);
         }),
+        Source::Original(key) => append(list, "ct", |data| {
+            data.number(NFTA_CT_DREG, register);
+            data.number(NFTA_CT_KEY, key);
+            data.bytes(NFTA_CT_DIRECTION, &[IP_CT_DIR_ORIGINAL]);
+        }),
         Source::Zero => load_constant(list, to, &vec![0; field.length as usize]),
     }
 

@@ -28,6 +28,8 @@ pub(super) enum Source {
     AddressType(u32),
     /// A property of the packet's connection (`NFT_CT_…`).
     Connection(u32),
+    /// A property of the first packet of that connection, before any translation (`NFT_CT_…`).
+    Original(u32),
     /// A constant with all bits cleared.
     Zero,
 }
@@ -88,6 +90,11 @@ impl Field {
     pub const CONNECTION_STATUS: Self = Self::connection(NFT_CT_STATUS, 4);
     /// The mark of the packet's connection (host byte order). The rule ends if the packet is not tracked.
     pub const CONNECTION_MARK: Self = Self::connection(NFT_CT_MARK, 4);
+    /// The destination of the packet's connection before DNAT. The rule ends if the packet is not tracked.
+    pub const ORIGINAL_IPV4_DESTINATION: Self =
+        Self { source: Source::Original(NFT_CT_DST_IP), length: 4, mask: None };
+    pub const ORIGINAL_IPV6_DESTINATION: Self =
+        Self { source: Source::Original(NFT_CT_DST_IP6), length: 16, mask: None };
     /// The labels of the packet's connection, one bit each (host byte order).
     pub const CONNECTION_LABELS: Self = Self::connection(NFT_CT_LABELS, 16);
     /// The port 0, for packets without ports.

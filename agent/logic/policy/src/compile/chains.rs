@@ -1,8 +1,8 @@
 //! Translates the policies that apply to a pod into chains, for one direction at a time.
 //!
 //! Policies of the tier Admin make a first chain. If none of its rules decides, it continues with a second
-//! chain. That one has the pod's NetworkPolicies or, if there are none, the tier Baseline. A *peer* is here
-//! the other end of a connection.
+//! chain. That one has the pod's NetworkPolicies or, if there are none, the tier Baseline. After
+//! Baseline, a last chain separates networks. A *peer* is here the other end of a connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,7 +10,10 @@ use std::sync::Arc;
 use ipnetwork::IpNetwork;
 
 use super::sets::{PortNames, PortRanges, SetKey, hashed_name};
-use crate::model::{Action, Direction, IpBlock, NamedPort, Peer, PodSelector, Policy, PortMatch, Rule, Tier};
+use crate::model::{
+    Action, Direction, IpBlock, NamedPort, Peer, PodSelector, Policy, PortMatch, Rule, Separation, Tier,
+};
+use crate::node_peers::PEER_LABEL;
 use crate::ports::{PortRange, Ports};
 use crate::ruleset::{Chain, ChainRule, ChainVerdict, Condition};
 use crate::selector::Selector;
@@ -45,7 +48,8 @@ impl Chains {
     /// Adds the chain for a pod to which these policies apply, and returns its name.
     ///
     /// The policies are in the order in which they decide. [`crate::evaluate()`] specifies their effect.
-    pub(super) fn add_pod(&mut self, side: Side<'_>, policies: &[&Policy]) -> String {
+    /// `networks` is the chain from [`Self::add_networks`], if the pod has one.
+    pub(super) fn add_pod(&mut self, side: Side<'_>, policies: &[&Policy], networks: Option<&str>) -> String {
         let mut admin = Vec::new();
         let mut namespaced = Vec::new();
         let mut baseline = Vec::new();
@@ -60,8 +64,14 @@ impl Chains {
         // A NetworkPolicy isolates the pod, so no connection reaches the tier Baseline then.
         let mut lower_rules = Vec::new();
         if namespaced.is_empty() {
-            // Baseline is the last tier, so its Pass allows the connection.
-            lower_rules.extend(self.compile_rules(side, &baseline, &ChainVerdict::Allow));
+            // Baseline is the last tier, so its Pass leaves the connection to the networks.
+            let pass = networks.map(|chain| ChainVerdict::Goto(chain.to_owned()));
+            lower_rules.extend(self.compile_rules(
+                side,
+                &baseline,
+                pass.as_ref().unwrap_or(&ChainVerdict::Allow),
+            ));
+            lower_rules.extend(pass.map(|verdict| ChainRule { conditions: Vec::new(), verdict }));
         } else {
             lower_rules.push(ChainRule { conditions: vec![Condition::Itself], verdict: ChainVerdict::Allow });
             lower_rules.extend(self.compile_rules(side, &namespaced, &ChainVerdict::Allow));
@@ -76,6 +86,37 @@ impl Chains {
         let mut admin_rules = self.compile_rules(side, &admin, &pass);
         admin_rules.push(ChainRule { conditions: Vec::new(), verdict: pass });
         self.add_chain(side.direction, admin_rules)
+    }
+
+    /// Adds the chain that separates a member of `networks` from the others, and returns its name. Only a
+    /// container of internal networks needs one for egress.
+    pub(super) fn add_networks(
+        &mut self,
+        direction: Direction,
+        networks: BTreeSet<String>,
+        separation: &Separation,
+    ) -> String {
+        let allow = |conditions| ChainRule { conditions, verdict: ChainVerdict::Allow };
+        let deny = |conditions| ChainRule { conditions, verdict: ChainVerdict::Deny };
+        let is_no_node = Condition::OtherPeer(self.add_set(SetKey::Nodes(Selector::default())));
+        let mut rules = vec![allow(vec![Condition::Peer(self.add_set(SetKey::Members(networks)))])];
+        match direction {
+            Direction::Ingress => {
+                let separated = self.add_set(SetKey::Blocks(separation.separated.clone()));
+                rules.push(allow(vec![Condition::Published]));
+                rules.push(deny(vec![is_no_node, Condition::PeerAndPort(separated)]));
+            }
+            Direction::Egress => {
+                let own_node =
+                    SetKey::Nodes(Selector::from_label(PEER_LABEL, &separation.node.replace(':', "-")));
+                let shared = separation.shared.iter().map(|&cidr| IpBlock { cidr, except: Vec::new() });
+                let shared = self.add_set(SetKey::Blocks(shared.collect()));
+                rules.push(allow(vec![Condition::Peer(self.add_set(own_node))]));
+                rules.push(allow(vec![is_no_node, Condition::PeerAndPort(shared)]));
+                rules.push(deny(Vec::new()));
+            }
+        }
+        self.add_chain(direction, rules)
     }
 
     /// Adds the chain for a pod whose labels are not known yet, although policies may apply to it.

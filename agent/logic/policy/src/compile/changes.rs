@@ -12,7 +12,7 @@ use ipnetwork::IpNetwork;
 use super::Compiler;
 use super::sets::{PodIndex, SetKey};
 use crate::labels::Labels;
-use crate::model::{Change, Node, ObjectName, Pod, Pods, Policy, PolicyKind, Update};
+use crate::model::{Change, Node, ObjectName, Pod, Pods, Policy, PolicyKind, Separation, Update};
 
 impl Compiler {
     /// Applies a change that the API server reports. Returns whether anything has changed.
@@ -34,6 +34,7 @@ impl Compiler {
             Change::Namespaces(update) => self.set_namespaces(update),
             Change::Resolvers(resolvers) => self.set_resolvers(resolvers),
             Change::ContainerRanges(ranges) => self.set_container_ranges(ranges),
+            Change::Separation(separation) => self.set_separation(separation),
         }
     }
 
@@ -55,6 +56,15 @@ impl Compiler {
     fn set_container_ranges(&mut self, ranges: Option<BTreeSet<IpNetwork>>) -> bool {
         let is_changed = self.cluster.container_ranges != ranges;
         self.cluster.container_ranges = ranges;
+        if is_changed {
+            self.outdate_all();
+        }
+        is_changed
+    }
+
+    fn set_separation(&mut self, separation: Option<Separation>) -> bool {
+        let is_changed = self.cluster.separation != separation;
+        self.cluster.separation = separation;
         if is_changed {
             self.outdate_all();
         }

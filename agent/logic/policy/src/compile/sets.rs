@@ -36,6 +36,8 @@ pub(super) type PodIndex<'a> = BTreeMap<&'a str, Vec<(Ipv4Addr, &'a Pod)>>;
 pub(super) enum SetKey {
     /// The addresses of these pods.
     Pods(PodSelector),
+    /// The addresses of the containers that are in one of these networks.
+    Members(BTreeSet<String>),
     /// The addresses of these nodes.
     Nodes(Selector),
     /// These ports.
@@ -53,6 +55,7 @@ impl SetKey {
     pub(super) fn name(&self) -> String {
         let kind = match self {
             Self::Pods(_) => "pods",
+            Self::Members(_) => "members",
             Self::Nodes(_) => "nodes",
             Self::Ports(_) => "ports",
             Self::NamedPorts(..) => "named_ports",
@@ -68,6 +71,14 @@ impl SetKey {
             Self::Pods(selector) => {
                 let selected = selected(cluster, Some(selector), pods);
                 Elements::Addresses(Arc::new(selected.map(|(address, _)| address).collect()))
+            }
+            Self::Members(networks) => {
+                let pods = pods.values().flatten().map(|&(address, pod)| (address, Some(pod)));
+                let unlabelled =
+                    cluster.separation.iter().flat_map(|separation| separation.unlabelled.keys());
+                let all = pods.chain(unlabelled.copied().filter_map(ipv4).map(|address| (address, None)));
+                let members = all.filter(|&(address, pod)| is_member(cluster, networks, address, pod));
+                Elements::Addresses(Arc::new(members.map(|(address, _)| address).collect()))
             }
             Self::NamedPorts(selector, names) => {
                 let selected = selected(cluster, selector.as_ref(), pods);
@@ -89,7 +100,9 @@ impl SetKey {
         match self {
             Self::Nodes(selector) => Some(node_ipv6_ranges(cluster, selector, pod_range)),
             Self::Blocks(blocks) => Some(blocks::ipv6_ranges(blocks)),
-            Self::Pods(_) | Self::Ports(_) | Self::NamedPorts(..) | Self::Domains(_) => None,
+            Self::Pods(_) | Self::Members(_) | Self::Ports(_) | Self::NamedPorts(..) | Self::Domains(_) => {
+                None
+            }
         }
     }
 
@@ -106,6 +119,9 @@ impl SetKey {
                 let is_selected = pod.is_some_and(|pod| cluster.selects(selector, pod));
                 set_membership(addresses, address, is_selected);
             }
+            (Self::Members(networks), Elements::Addresses(addresses)) => {
+                set_membership(addresses, address, is_member(cluster, networks, address, pod));
+            }
             (Self::NamedPorts(selector, names), Elements::PodPorts(ports)) => {
                 let mut new = BTreeSet::new();
                 if let Some(pod) = pod
@@ -119,6 +135,18 @@ impl SetKey {
             _ => {}
         }
     }
+}
+
+/// Returns whether the container with this address is in one of the networks.
+fn is_member(
+    cluster: &ClusterState,
+    networks: &BTreeSet<String>,
+    address: Ipv4Addr,
+    pod: Option<&Pod>,
+) -> bool {
+    let Some(separation) = &cluster.separation else { return false };
+    let own = separation.networks(pod.map(|pod| &pod.labels), Some(address.into()));
+    own.is_some_and(|own| networks.iter().any(|network| own.is_in(network)))
 }
 
 /// Adds or removes an address. Earlier rulesets share the set, so it is copied only if it changes.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
 
-use super::{ClusterState, Node, ObjectName, Pod, Policy, PolicyKind};
+use super::{ClusterState, Node, ObjectName, Pod, Policy, PolicyKind, Separation};
 use crate::labels::Labels;
 
 /// A change that the API server reports.
@@ -28,6 +28,8 @@ pub enum Change {
     Resolvers(BTreeSet<IpAddr>),
     /// All of [`ClusterState::container_ranges`].
     ContainerRanges(Option<BTreeSet<IpNetwork>>),
+    /// All of [`ClusterState::separation`].
+    Separation(Option<Separation>),
 }
 
 /// A change of the objects of one kind.
@@ -42,12 +44,13 @@ pub enum Update<K, V> {
 impl Change {
     /// Returns the changes that replace all objects by those of `cluster`. They leave out
     /// [`ClusterState::sandbox_uids`], which come from this node's container runtime.
-    pub fn replacing_all(cluster: ClusterState) -> [Self; 7] {
+    pub fn replacing_all(cluster: ClusterState) -> [Self; 8] {
         let (cluster_wide, namespaced) = cluster
             .policies
             .into_iter()
             .partition(|(name, _)| PolicyKind::of(name) == PolicyKind::ClusterWide);
         [
+            Self::Separation(cluster.separation),
             Self::Pods(Update::All(cluster.pods)),
             Self::Namespaces(Update::All(cluster.namespaces)),
             Self::Nodes(Update::All(cluster.nodes)),

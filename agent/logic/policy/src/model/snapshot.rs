@@ -7,7 +7,7 @@ use std::sync::Arc;
 use ipnetwork::IpNetwork;
 use serde::{Serialize, Serializer};
 
-use super::{ClusterState, Node, ObjectName, Pod, Policy};
+use super::{ClusterState, Node, ObjectName, Pod, Policy, Separation};
 use crate::labels::Labels;
 
 /// A [`ClusterState`] whose pods are a list, which takes a quarter of the memory of a map. It is serialised
@@ -26,6 +26,8 @@ pub struct Snapshot {
     resolvers: BTreeSet<IpAddr>,
     #[serde(skip_serializing_if = "Option::is_none")]
     container_ranges: Option<BTreeSet<IpNetwork>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    separation: Option<Separation>,
 }
 
 impl Snapshot {
@@ -42,8 +44,16 @@ fn by_name<S: Serializer>(pods: &[Arc<Pod>], serializer: S) -> Result<S::Ok, S::
 
 impl From<&ClusterState> for Snapshot {
     fn from(cluster: &ClusterState) -> Self {
-        let ClusterState { pods, namespaces, nodes, policies, sandbox_uids, resolvers, container_ranges } =
-            cluster;
+        let ClusterState {
+            pods,
+            namespaces,
+            nodes,
+            policies,
+            sandbox_uids,
+            resolvers,
+            container_ranges,
+            separation,
+        } = cluster;
         Self {
             pods: pods.values().cloned().collect(),
             namespaces: namespaces.clone(),
@@ -52,15 +62,24 @@ impl From<&ClusterState> for Snapshot {
             sandbox_uids: sandbox_uids.clone(),
             resolvers: resolvers.clone(),
             container_ranges: container_ranges.clone(),
+            separation: separation.clone(),
         }
     }
 }
 
 impl From<Snapshot> for ClusterState {
     fn from(snapshot: Snapshot) -> Self {
-        let Snapshot { pods, namespaces, nodes, policies, sandbox_uids, resolvers, container_ranges } =
-            snapshot;
+        let Snapshot {
+            pods,
+            namespaces,
+            nodes,
+            policies,
+            sandbox_uids,
+            resolvers,
+            container_ranges,
+            separation,
+        } = snapshot;
         let pods = pods.into_iter().map(|pod| (pod.object_name(), pod)).collect();
-        Self { pods, namespaces, nodes, policies, sandbox_uids, resolvers, container_ranges }
+        Self { pods, namespaces, nodes, policies, sandbox_uids, resolvers, container_ranges, separation }
     }
 }

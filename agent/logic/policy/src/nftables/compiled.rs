@@ -64,6 +64,10 @@ pub(super) fn kernel_chain(
 ) -> Chain {
     let mut rules = Vec::new();
     for rule in &chain.rules {
+        // Multicast is never translated, and this table has no connection tracking.
+        if table_family == TableFamily::Bridge && rule.conditions.contains(&Condition::Published) {
+            continue;
+        }
         rules.extend(kernel_rules(rule, chain.direction, families(ruleset)));
         if table_family == TableFamily::Bridge && chain.direction == Direction::Egress {
             rules.extend(multicast::rules_for_groups(rule, ruleset));
@@ -120,6 +124,8 @@ fn matching(conditions: &[Condition], direction: Direction, family: IpFamily) ->
             Condition::PeerAndPort(set) => (vec![peer.clone(), Field::PROTOCOL, PORT], set.as_str()),
             Condition::Domain(set) => (vec![family.source(), family.destination()], set.as_str()),
             Condition::Itself => (vec![family.source(), family.destination()], ITSELF),
+            // That set has the address of each restricted pod twice.
+            Condition::Published => (vec![original_destination(family); 2], ITSELF),
         };
 
         // The place of an address in the packet depends on the family. So the rule checks that before its
@@ -129,8 +135,15 @@ fn matching(conditions: &[Condition], direction: Direction, family: IpFamily) ->
             checks_family = true;
         }
         let set = set_name(set, family);
-        let is_negated = matches!(condition, Condition::OtherPeer(_));
+        let is_negated = matches!(condition, Condition::OtherPeer(_) | Condition::Published);
         rule = if is_negated { rule.outside(fields, &set) } else { rule.within(fields, &set) };
     }
     rule
+}
+
+const fn original_destination(family: IpFamily) -> Field {
+    match family {
+        IpFamily::V4 => Field::ORIGINAL_IPV4_DESTINATION,
+        IpFamily::V6 => Field::ORIGINAL_IPV6_DESTINATION,
+    }
 }

@@ -149,7 +149,11 @@ pub(super) fn rules_for_groups(rule: &ChainRule, ruleset: &Ruleset) -> Vec<Rule>
 fn affected_groups(rule: &ChainRule, ruleset: &Ruleset) -> Vec<Rule> {
     let peers = rule.conditions.iter().find_map(|condition| match condition {
         Condition::Peer(set) | Condition::PeerAndPort(set) => ruleset.sets.get_key_value(set),
-        Condition::OtherPeer(_) | Condition::Port(_) | Condition::Domain(_) | Condition::Itself => None,
+        Condition::OtherPeer(_)
+        | Condition::Port(_)
+        | Condition::Domain(_)
+        | Condition::Itself
+        | Condition::Published => None,
     });
     // A rule without a condition on the destination already matches groups.
     let Some((name, peers)) = peers else { return Vec::new() };

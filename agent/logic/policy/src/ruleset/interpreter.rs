@@ -33,10 +33,21 @@ impl Ruleset {
 
     /// Like [`Self::allows`], if the source has got the destination's address for these domain names.
     pub fn allows_by_names(&self, packet: &Packet, names: &[DomainName]) -> bool {
+        self.allows_translated(packet, packet.destination, names)
+    }
+
+    /// Like [`Self::allows_by_names`], if the packet was sent to `original_destination`.
+    pub fn allows_translated(
+        &self,
+        packet: &Packet,
+        original_destination: IpAddr,
+        names: &[DomainName],
+    ) -> bool {
+        let is_published = !self.listed_as(original_destination).is_some_and(|pod| self.has_pod(pod));
         for (chains, address) in [(&self.egress, packet.source), (&self.ingress, packet.destination)] {
             if let Some(pod) = self.listed_as(address)
                 && let Some(chain) = chains.get(&pod)
-                && !self.chain_allows(chain, packet, names)
+                && !self.chain_allows(chain, packet, names, is_published)
             {
                 return false;
             }
@@ -44,7 +55,7 @@ impl Ruleset {
         true
     }
 
-    fn chain_allows(&self, name: &str, packet: &Packet, names: &[DomainName]) -> bool {
+    fn chain_allows(&self, name: &str, packet: &Packet, names: &[DomainName], is_published: bool) -> bool {
         // A chain that does not exist is a bug. Then the packet is denied.
         let Some(chain) = self.chains.get(name) else { return false };
         let peer = match chain.direction {
@@ -53,6 +64,7 @@ impl Ruleset {
         };
         let meets = |condition: &Condition| match condition {
             Condition::Itself => packet.source == packet.destination,
+            Condition::Published => is_published,
             Condition::OtherPeer(set) => !self.set_contains(set, peer, packet),
             Condition::Domain(set) => self.set_has_domain(set, names),
             Condition::Peer(set) | Condition::Port(set) | Condition::PeerAndPort(set) => {
@@ -64,7 +76,7 @@ impl Ruleset {
         match first_match.map(|rule| &rule.verdict) {
             None | Some(ChainVerdict::Allow) => true,
             Some(ChainVerdict::Deny) => false,
-            Some(ChainVerdict::Goto(next)) => self.chain_allows(next, packet, names),
+            Some(ChainVerdict::Goto(next)) => self.chain_allows(next, packet, names, is_published),
         }
     }
 

@@ -9,8 +9,8 @@ use proptest::prelude::*;
 use super::cluster::{add, nine_pods, pod, pod_mut, restrict, rule};
 use super::properties::clusters;
 use crate::{
-    Change, ClusterState, Compiler, Connection, Elements, ObjectName, Packet, Pod, Policy, Protocol, Update,
-    evaluate,
+    Change, ClusterState, Compiler, Connection, Elements, IpBlock, ObjectName, Packet, Pod, Policy, Protocol,
+    Update, evaluate,
 };
 
 fn address(pod: &Pod) -> Ipv4Addr {
@@ -112,6 +112,18 @@ proptest! {
         compiler.compile();
         let ranges = ["10.0.0.0/8", "192.0.2.0/24", "fd00::a00:0/104"].map(|range| range.parse().unwrap());
         compiler.update(Change::ContainerRanges(has_ranges.then(|| ranges.into())));
+        compiler.set_ipv6(ipv6_range().filter(|_| has_ipv6));
+        check(&mut compiler)?;
+    }
+
+    #[test]
+    fn compiled_networks_decide_like_the_specification(mut cluster in clusters(), has_ipv6: bool) {
+        super::separation::separate(&mut cluster);
+        // The container without labels is on another node, so its own rules are not compiled here.
+        let separation = cluster.separation.as_mut().unwrap();
+        separation.unlabelled.clear();
+        separation.separated.insert(IpBlock { cidr: "fd00::a00:0/104".parse().unwrap(), except: Vec::new() });
+        let mut compiler = compile(&cluster, |_| true);
         compiler.set_ipv6(ipv6_range().filter(|_| has_ipv6));
         check(&mut compiler)?;
     }

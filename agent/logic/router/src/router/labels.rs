@@ -46,7 +46,20 @@ impl Router {
         for listing in self.label_listings() {
             table.add_listing(&listing, |address| self.ipam.owner_of(address) == Some(listing.owner));
         }
+        let separating = self.topology.known_peers().filter(|peer| peer.features.has(Features::NETWORKS));
+        table.separating_peers = separating.map(|peer| peer.name).collect();
         table
+    }
+
+    /// Returns the other peers that run containers without listing their networks, because their agents are
+    /// older. The Nodes of a cluster have only pods.
+    pub fn peers_without_networks(&self) -> BTreeMap<PeerName, Nickname> {
+        let older = self.topology.known_peers().filter(|peer| {
+            peer.name != self.me
+                && !peer.features.has(Features::NETWORKS)
+                && self.shares_policies_with(peer.features)
+        });
+        older.map(|peer| (peer.name, peer.nickname.clone())).collect()
     }
 
     /// Returns the other peers that enforce policies, and therefore list the labels of their containers.

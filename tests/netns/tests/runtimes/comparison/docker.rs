@@ -11,7 +11,6 @@ use super::{Layout, NOBODY, Question, Scene, ask, same};
 use crate::dns::wait_warning;
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/runtimes/comparison/compose.yaml");
-const UNSEPARATED: &str = "`weave policy suggest shop`";
 const WITHOUT_DNS: &str = "the container shop-worker-1 finds no outside names";
 const REMOTE_LINK: &str = "the container shop-web-1 does not find shop-api as external";
 const LOCAL_REPLICAS: &str = "the container shop-api finds only this node's replicas of db";
@@ -94,8 +93,8 @@ impl Application<'_> {
                 ("linked", ["api", NOBODY]),
                 ("external", ["api", NOBODY]),
                 same(&format!("inner.{project}_back"), NOBODY),
-                ("db", [NOBODY, "db"]),
-                ("inner", [NOBODY, "api"]),
+                same("db", NOBODY),
+                same("inner", NOBODY),
                 (private, [NOBODY, "api"]),
             ],
         )?;
@@ -118,13 +117,11 @@ impl Application<'_> {
         admin.wait_ready()?;
         let [public, private] = &after;
         self.ask("web-1", &[same(public, "api"), same(private, "api")])?;
-        wait_warning(admin, UNSEPARATED, true)?;
         let file = admin.folder().join("policy.yaml");
         std::fs::write(&file, POLICY)?;
         admin.weave(&["policy", "apply", "--yes", &file.display().to_string()])?;
         self.ask("web-1", &[same("db", NOBODY), same(public, NOBODY), same(private, NOBODY)])?;
-        self.ask("api", &[same("db", "db"), same("web", "web")])?;
-        wait_warning(admin, UNSEPARATED, false)
+        self.ask("api", &[same("db", "db"), same("web", "web")])
     }
 }
 
@@ -165,7 +162,6 @@ fn compose_file_works_across_nodes_as_on_one_host() {
         let client = crate::dns::Client::new(stranger.ns(), member)?;
         client.wait("host", &[""; 0])?;
         client.wait("auth.example.test", &[OUTSIDE])?;
-        wait_warning(admin, UNSEPARATED, true)?;
         wait_warning(admin, WITHOUT_DNS, true)?;
         back.run("docker kill shop-worker-1")?;
         wait_warning(admin, WITHOUT_DNS, false)?;

@@ -20,7 +20,7 @@ fn start(host: &Host, image: &Path) -> Result<(Podman, ChildGuard)> {
     let api = podman.serve_api(&host.folder().join("podman.sock"))?;
     let run_dir = format!("--opt=runDir={}", host.run_dir().display());
     let data_dir = format!("--opt=dataDir={}", host.data_dir().display());
-    for name in ["shop-front", "shop-back"] {
+    for name in ["shop-front", "shop-back", "weave"] {
         podman.run(&["network", "create", "--driver=weave", &run_dir, &data_dir, name])?;
     }
     Ok((podman, api))
@@ -51,7 +51,7 @@ fn compare(layout: Layout, project: &str, front: &Podman, back: &Podman) -> Resu
         same("extra", "outside"),
         same("www.example.test", "outside"),
         same("unknown", NOBODY),
-        ("inner", [NOBODY, "api"]),
+        same("inner", NOBODY),
         // podman's own bridge gives a restarted container another address.
         (&address, [NOBODY, "api"]),
     ];
@@ -73,7 +73,6 @@ fn containers_of_podman_work_across_nodes_as_on_one_host() {
         compare(Layout::OneHost, "plain", &front, &front)?;
         compare(Layout::TwoNodes, "shop", &front, &back)?;
 
-        wait_warning(admin, "the networks shop-back and shop-front all reach each other", true)?;
         front.container("mixed", "shop-front,plain-back", &[])?;
         wait_warning(member, TWO_SERVERS, true)?;
         front.remove("mixed")?;
@@ -90,8 +89,8 @@ fn name_follows_the_health_checks_of_podman() {
         let (podman, api) = start(admin, &image(lab)?)?;
         let replica = |name: &str| {
             let options = ["--health-cmd=[ -e /quorum ]", "--health-interval=disable", "--health-retries=1"];
-            podman.container(name, "shop-back:alias=db", &options)?;
-            let format = r#"{{(index .NetworkSettings.Networks "shop-back").IPAddress}}"#;
+            podman.container(name, "weave:alias=db", &options)?;
+            let format = r#"{{(index .NetworkSettings.Networks "weave").IPAddress}}"#;
             podman.run(&["inspect", "--format", format, name])
         };
         let asker = member.pod("asker")?;

@@ -1,21 +1,10 @@
 //! Derives what DNS needs from Docker's descriptions of containers. It has no I/O.
 
 use weave_cni_server::endpoints::ContainerNames;
-use weave_dns::{ClientNetworks, HealthReport};
+use weave_dns::HealthReport;
 
 use crate::identity::api::{ContainerConfig, ContainerDetails, Endpoint, ListedContainer};
-use crate::identity::differences::ContainerNetworks;
 use crate::identity::rules::SHORT_ID_LEN;
-
-/// Returns the networks of weave in which each listed container is, by its addresses.
-pub(super) fn client_networks(list: &[ListedContainer]) -> ClientNetworks {
-    let mut clients = ClientNetworks::new();
-    for listed in list {
-        let networks = ContainerNetworks::from_docker(listed).of_weave;
-        clients.extend(listed.network_settings.weave_addresses().map(|address| (address, networks.clone())));
-    }
-    clients
-}
 
 /// Returns the health of the listed containers that have a health check, for each of their addresses in weave.
 pub(super) fn health_reports(list: &[ListedContainer]) -> Vec<HealthReport> {

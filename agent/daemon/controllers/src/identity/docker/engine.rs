@@ -9,9 +9,11 @@ use tokio::io::{AsyncBufReadExt, Lines};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 use weave_http_client::{API_TIMEOUT, BodyReader, get_json};
+use weave_proto::peer::labels::ContainerLabels;
 
-use crate::identity::api::{ContainerDetails, ListedContainer, filters_parameter, parse_list, parse_object};
-use crate::identity::rules::COMPOSE_PROJECT;
+use crate::identity::api::{
+    ContainerDetails, ImageDetails, ListedContainer, filters_parameter, parse_list, parse_object,
+};
 
 /// The events that can change a container's name, its health or its networks.
 const EVENT_ACTIONS: [&str; 5] = ["start", "rename", "die", "disconnect", "health_status"];
@@ -35,29 +37,17 @@ pub(super) async fn inspect(engine: &Path, id: &str) -> Result<Option<ContainerD
     parse_object(response).with_context(failed)
 }
 
-/// Returns the selected containers. A missing or unreadable list is an error.
-pub(super) async fn list_containers(engine: &Path, selection: Selection<'_>) -> Result<Vec<ListedContainer>> {
+/// Returns the details of a container's image, if they matter for a container with these labels.
+pub(super) async fn inspect_image(engine: &Path, id: &str, labels: &ContainerLabels) -> Result<ImageDetails> {
+    let Some(path) = ImageDetails::path(id, labels) else { return Ok(ImageDetails::default()) };
+    let failed = || format!("cannot inspect image {id}");
+    let response = get_json(engine, &format!("/{path}")).await.with_context(failed)?;
+    Ok(parse_object(response).with_context(failed)?.unwrap_or_default())
+}
+
+/// Returns the running containers. A missing or unreadable list is an error.
+pub(super) async fn list_containers(engine: &Path) -> Result<Vec<ListedContainer>> {
     const FAILED: &str = "cannot list the containers";
-    let response = get_json(engine, &selection.path()).await.context(FAILED)?;
+    let response = get_json(engine, "/containers/json").await.context(FAILED)?;
     parse_list(response).context(FAILED)
-}
-
-/// Which containers Docker lists.
-#[derive(Clone, Copy)]
-pub(super) enum Selection<'a> {
-    /// Those of the Compose project with this name, even if they do not run.
-    Project(&'a str),
-    Running,
-}
-
-impl Selection<'_> {
-    fn path(self) -> String {
-        match self {
-            Self::Project(name) => {
-                let filters = json!({"label": [format!("{COMPOSE_PROJECT}={name}")]});
-                format!("/containers/json?all=1&{}", filters_parameter(&filters))
-            }
-            Self::Running => "/containers/json".to_owned(),
-        }
-    }
 }

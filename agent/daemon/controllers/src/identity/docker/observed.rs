@@ -1,7 +1,7 @@
 //! Keeps what Docker has last reported about its containers, for the warnings of [`differences`] and
 //! of [`missing_dns`](super::missing_dns).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 
 use weave_proto::identity::IdentityTable;
@@ -117,12 +117,8 @@ impl ObservedContainers {
     }
 
     /// Returns the warning about all differences, including the `hidden` containers.
-    pub(super) fn warning(
-        &self,
-        policy_namespaces: &BTreeSet<String>,
-        hidden: Vec<String>,
-    ) -> Option<String> {
-        differences::warning(&self.networks, policy_namespaces, hidden)
+    pub(super) fn warning(&self, hidden: Vec<String>) -> Option<String> {
+        differences::warning(&self.networks, hidden)
     }
 }
 

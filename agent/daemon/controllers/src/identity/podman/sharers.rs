@@ -14,7 +14,7 @@ use weave_reporting::notes::ProblemKind;
 
 use super::{IDLE_INTERVAL, POD_INTERVAL, PodmanWatch};
 use crate::identity::api::{ContainerState, ListedContainer, NetworkSharer};
-use crate::identity::rules::{LocalContainer, named_namespace};
+use crate::identity::rules::{LocalContainer, named_namespace, without_namespace_of_image};
 
 /// The inspected containers by ID, with `None` for those that are not sharers. A container's network mode
 /// never changes, so one request to podman is enough.
@@ -123,11 +123,20 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
             if cache.contains_key(id) {
                 continue;
             }
-            let host_config = self.inspect(id).await?.and_then(|details| details.host_config);
-            let sharer = host_config.and_then(|config| NetworkSharer::new(listed, &config));
-            cache.insert(id.to_owned(), sharer);
+            cache.insert(id.to_owned(), self.sharer(id, listed).await?);
         }
         Ok(cache.values().flatten().cloned().collect())
+    }
+
+    /// Returns `None` unless the container is a sharer that names a namespace itself, and not only by its image.
+    async fn sharer(&self, id: &str, listed: &ListedContainer) -> Result<Option<NetworkSharer>> {
+        let Some(details) = self.inspect(id).await? else { return Ok(None) };
+        let sharer = details.host_config.as_ref().and_then(|config| NetworkSharer::new(listed, config));
+        let Some(mut sharer) = sharer else { return Ok(None) };
+        let own = without_namespace_of_image(&self.description(&details).await?).unwrap_or_default();
+        let Some(namespace) = named_namespace(&own) else { return Ok(None) };
+        sharer.namespace = namespace;
+        Ok(Some(sharer))
     }
 }
 
@@ -149,6 +158,7 @@ pub(super) fn adopt_namespace(
     }
 
     let Some(member) = sharers.iter().find(|sharer| sharer.owner == infra.container) else { return false };
+    pod.of_image.remove(NAMESPACE_LABEL);
     pod.labels.insert(NAMESPACE_LABEL.to_owned(), member.namespace.clone());
     true
 }

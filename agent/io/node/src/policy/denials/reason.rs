@@ -50,6 +50,7 @@ pub(super) fn reason_in_direction(
         Decision::Denied(rule) => rule.to_string(),
         Decision::Unlabelled(_) => UNKNOWN_LABELS.to_owned(),
         Decision::Isolated(policies) => abridged(policies, MAX_NAMED),
+        Decision::Separated(reason) => reason.summary().to_owned(),
         // The kernel restricts only pods. So an end without a known pod is one whose labels are missing.
         _ if own.pod.is_none() => UNKNOWN_LABELS.to_owned(),
         Decision::Unrestricted | Decision::OwnNode | Decision::Itself | Decision::Accepted(_) => {

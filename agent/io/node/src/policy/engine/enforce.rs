@@ -32,7 +32,7 @@ impl PolicyEngine {
             Ok(TableUpdate::Written) => {
                 tracing::warn!("restored the rules for network policies, which had been changed");
                 // Without a policy, the change had no effect.
-                if self.has_any_policy() {
+                if !self.compiler.cluster().allows_everything() {
                     self.enforcement.restored = Some(now);
                 }
                 // Connections that began without the rules would otherwise continue.
@@ -56,6 +56,12 @@ impl PolicyEngine {
     }
 
     fn write_rules(&mut self, now: Instant) -> Result<(), EnforceError> {
+        if !self.needs_table() {
+            return self.remove_table();
+        }
+        if !std::mem::replace(&mut self.has_table, true) {
+            self.publish();
+        }
         match self.domains.apply(&mut self.compiler) {
             Ok(TableUpdate::Unchanged) => Ok(()),
             Ok(TableUpdate::Written) => {
@@ -71,6 +77,16 @@ impl PolicyEngine {
         }
     }
 
+    /// Removes the table, whose chains would slow down all packets even without rules.
+    fn remove_table(&mut self) -> Result<(), EnforceError> {
+        if self.has_table {
+            lock(&self.table).remove().map_err(|error| EnforceError::Refused(Arc::new(error)))?;
+            self.has_table = false;
+            self.publish();
+        }
+        Ok(())
+    }
+
     fn on_new_rules(&mut self, now: Instant) {
         self.cut_job.request(now);
         self.publish();
@@ -79,7 +95,7 @@ impl PolicyEngine {
     /// Stops the existing connections that the policies forbid. A failed attempt is repeated.
     pub(super) fn cut(&mut self) {
         let start = processor_time();
-        let result = self.cut_connections();
+        let result = if self.has_table { self.cut_connections() } else { Ok(CutCounts::default()) };
         self.cut_job.finish(processor_time() - start, None, Instant::now());
         match result {
             Ok(cut) => {
@@ -105,15 +121,16 @@ impl PolicyEngine {
         let resolutions = self.domains.resolutions();
         let own_addresses = own::all_addresses(ruleset.ipv6.is_some()).map_err(io::Error::other)?;
         let mut resolved_ends = BTreeSet::new();
-        let result = cut_forbidden(&self.tracking, nftables::families(ruleset), |packet: &Packet| {
-            // Pods resolve names during the search, so each connection needs the current ones.
-            let names = lock(resolutions).names(packet.source, packet.destination);
-            if !names.is_empty() {
-                resolved_ends.insert((packet.source, packet.destination));
-            }
-            // A node can always reach its pods.
-            own_addresses.contains(&packet.source) || ruleset.allows_by_names(packet, &names)
-        })?;
+        let result =
+            cut_forbidden(&self.tracking, nftables::families(ruleset), |packet: &Packet, original| {
+                // Pods resolve names during the search, so each connection needs the current ones.
+                let names = lock(resolutions).names(packet.source, packet.destination);
+                if !names.is_empty() {
+                    resolved_ends.insert((packet.source, packet.destination));
+                }
+                // A node can always reach its pods.
+                own_addresses.contains(&packet.source) || ruleset.allows_translated(packet, original, &names)
+            })?;
         lock(resolutions).remove_unused(&resolved_ends);
         Ok(result)
     }

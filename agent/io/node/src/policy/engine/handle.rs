@@ -60,7 +60,7 @@ pub struct PolicyHandle {
 #[derive(Debug, Clone)]
 struct EngineChannels {
     requests: mpsc::Sender<Request>,
-    status: watch::Receiver<PolicyStatus>,
+    status: watch::Receiver<Option<PolicyStatus>>,
     resolutions: Arc<Mutex<Resolutions>>,
     /// Whether the task still waits for the API server's lists of policies.
     awaits_policies: Arc<AtomicBool>,
@@ -98,7 +98,7 @@ pub(super) enum Request {
 impl PolicyHandle {
     pub(super) fn new(
         requests: mpsc::Sender<Request>,
-        status: watch::Receiver<PolicyStatus>,
+        status: watch::Receiver<Option<PolicyStatus>>,
         resolutions: Arc<Mutex<Resolutions>>,
         awaits_policies: Arc<AtomicBool>,
     ) -> Self {
@@ -203,9 +203,9 @@ impl PolicyHandle {
         self.read(|compiler| report_by_pod_name(by_address, compiler)).await.unwrap_or_default()
     }
 
-    /// Returns the status. `None` if policies are not enforced.
+    /// Returns the status. `None` if policies are not enforced, and no networks are separated.
     pub fn status(&self) -> Option<PolicyStatus> {
-        Some(self.engine.as_ref()?.status.borrow().clone())
+        self.engine.as_ref()?.status.borrow().clone()
     }
 
     /// Sends a request, and waits for its reply. `None` if there is no task, or if it has ended.

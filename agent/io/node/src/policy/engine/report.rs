@@ -49,7 +49,7 @@ impl PolicyEngine {
 
     /// Returns a warning once the policies have been missing for so long that a new pod would have given up.
     fn missing_policies_warning(&self, now: Instant) -> Option<String> {
-        if !self.startup.lacks_policies_after(ATTACH_TIMEOUT, now) {
+        if !self.expects_policies || !self.startup.lacks_policies_after(ATTACH_TIMEOUT, now) {
             return None;
         }
         Some("no pod can start, because the API server has not listed the network policies yet".to_owned())
@@ -65,6 +65,7 @@ impl PolicyEngine {
             errors: self.errors,
             denied: self.denials.counts(),
         };
+        let status = self.needs_table().then_some(status);
         self.status.send_if_modified(|published| {
             let is_new = *published != status;
             *published = status;

@@ -201,7 +201,8 @@ fn a_forbidden_connection_stops_until_it_is_allowed_again() {
     };
     let mut byte = [0];
     let netfilter = network.router.inside(|| Netlink::open_netfilter().unwrap());
-    let cut = |ruleset: Ruleset| cut_forbidden(&netfilter, &[IpFamily::V4], |it| ruleset.allows(it)).unwrap();
+    let cut =
+        |ruleset: Ruleset| cut_forbidden(&netfilter, &[IpFamily::V4], |it, _| ruleset.allows(it)).unwrap();
     let stopped = CutCounts { stopped: 1, resumed: 0 };
     // The kernel tracks connections only if a rule needs it. Without the agent's table it has no room for labels.
     let tracking = "table ip other { chain forward { type filter hook forward priority 0; ct state new; }; }";

@@ -1,0 +1,286 @@
+//! Containers reach each other only if they share a network, as docs/tasks/networks.md says.
+
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, ensure};
+use weave_netns::containerd::{IMAGE, image};
+use weave_netns::lab::OUTSIDE;
+use weave_netns::ns::Netns;
+use weave_netns::probe::{Flow, PORT, Probe, Server, ensure_all_dropped};
+use weave_netns::program::Version;
+use weave_netns::wait::until;
+use weave_netns::{AgentOptions, Docker, Host, Lab, Podman, eventually, run_in_lab};
+
+use crate::dns::{Client, wait_warning};
+use crate::docker::one_echo;
+
+const PAGE: &str = include_str!("../../../../docs/tasks/networks.md");
+const CREATE: &str = "docker network create --driver weave --ipam-driver weave";
+const RUN: &str = "docker run --security-opt apparmor=unconfined --stop-timeout 0";
+const NOBODY: [&str; 0] = [];
+
+/// A container in which a server listens.
+struct Member {
+    _server: Server,
+    ns: Netns,
+    address: SocketAddr,
+}
+
+impl Member {
+    fn new(ns: Netns, name: &str, address: &str) -> Result<Self> {
+        let address = (address.trim().parse::<IpAddr>()?, PORT).into();
+        Ok(Self { _server: Server::start(&ns, name, PORT)?, ns, address })
+    }
+
+    fn of_docker(docker: &Docker, name: &str, network: &str, options: &str) -> Result<Self> {
+        docker.run(&format!("{RUN} --detach --name {name} --network {network} {options} {IMAGE}"))?;
+        Self::running(docker, name, network)
+    }
+
+    fn running(docker: &Docker, name: &str, network: &str) -> Result<Self> {
+        let format = format!("{{{{.NetworkSettings.Networks.{network}.IPAddress}}}}");
+        Self::new(docker.ns(name)?, name, &docker.run(&format!("docker inspect --format {format} {name}"))?)
+    }
+
+    fn of_podman(podman: &Podman, name: &str, networks: &str) -> Result<Self> {
+        podman.container(name, networks, &[])?;
+        let first = networks.split(',').next().unwrap_or_default();
+        let format = format!("{{{{(index .NetworkSettings.Networks {first:?}).IPAddress}}}}");
+        Self::new(podman.ns(name)?, name, &podman.run(&["inspect", "--format", &format, name])?)
+    }
+
+    const fn probe(&self, server: SocketAddr) -> Probe<'_> {
+        Probe::tcp(&self.ns, server)
+    }
+
+    fn wait_reaches(&self, server: SocketAddr) -> Result<()> {
+        eventually(&format!("{} reaches {server}", self.address), || self.probe(server).reply()).map(drop)
+    }
+}
+
+/// Starts two nodes of one version. With `has_folder`, both read the policies in the lab's directory.
+fn two_nodes(lab: &Lab, version: Version, has_folder: bool) -> Result<[Arc<Host>; 2]> {
+    let (a, b) = (lab.host("a")?, lab.host("b")?);
+    let folder = format!("--policy-dir={}", lab.scratch().join("policies").display());
+    fs::create_dir_all(lab.scratch().join("policies"))?;
+    for (host, peer) in [(&a, &b), (&b, &a)] {
+        host.install(version, version)?;
+        let options = AgentOptions::founder(2, &[peer]).flags(&[&Docker::agent_flag(host), "--podman-api="]);
+        host.launch(&if has_folder { options.flag(&folder) } else { options })?;
+    }
+    for (host, peer) in [(&a, &b), (&b, &a)] {
+        host.wait_ready()?;
+        host.wait_connected(&[peer])?;
+        host.setup_cni()?;
+    }
+    Ok([a, b])
+}
+
+/// Returns the manifest of the page that begins with the comment `# FILE`.
+fn manifest_of_page(file: &str) -> Result<&'static str> {
+    let (_, rest) = PAGE.split_once(&format!("# {file}\n")).context("the page lacks the file")?;
+    Ok(rest.split_once("```").context("the block does not end")?.0)
+}
+
+fn wait_output(host: &Host, command: &str, texts: &[&str]) -> Result<()> {
+    let output = || Ok(host.try_weave(&Vec::from_iter(command.split(' ')))?.output());
+    until(command, output, |output| texts.iter().all(|text| output.contains(text))).map(drop)
+}
+
+fn wait_table(host: &Host, is_expected: bool) -> Result<()> {
+    let tables = || host.ns()?.run("nft list tables");
+    until("the table is as expected", tables, |tables| tables.contains("weave_policy") == is_expected)
+        .map(drop)
+}
+
+#[test]
+#[ignore = "needs Docker: make test-system"]
+fn networks_of_docker_separate_containers_on_all_nodes() {
+    run_in_lab(|lab| {
+        let [a, b] = &two_nodes(lab, Version::Today, false)?;
+        let _outside = Server::start(lab.underlay(), "outside", PORT)?;
+        let outside = (OUTSIDE.parse::<IpAddr>()?, PORT).into();
+        let (mut one, two) = (Docker::start(lab, a)?, Docker::start(lab, b)?);
+        for network in ["weave", "front", "--internal back"] {
+            one.run(&format!("{CREATE} {network}"))?;
+            two.run(&format!("{CREATE} {network}"))?;
+        }
+        let stranger = Member::of_docker(&two, "stranger", "weave", "")?;
+        [a, b].into_iter().try_for_each(|host| wait_table(host, false))?;
+
+        let db =
+            Member::of_docker(&one, "db", "back", "--restart always --label works.weave.namespace=shop")?;
+        let web = Member::of_docker(&one, "web", "front", &format!("--restart always -p 8080:{PORT}"))?;
+        // The internal network gives it its interface.
+        let api = Member::of_docker(&two, "api", "back", &format!("-p 8081:{PORT}"))?;
+        two.run("docker network connect front api")?;
+        for server in [db.address, web.address, outside] {
+            api.wait_reaches(server)?;
+        }
+        db.wait_reaches(api.address)?;
+        let published = (b.address(), 8081).into();
+        stranger.wait_reaches(published)?;
+        web.wait_reaches((a.address(), 8080).into())?;
+        Probe::tcp(&*b.ns()?, db.address).reply()?;
+        let denied = [
+            (&web, db.address),
+            (&stranger, db.address),
+            (&stranger, api.address),
+            (&db, web.address),
+            (&db, outside),
+        ];
+        ensure_all_dropped(&denied.map(|(from, to)| from.probe(to).with_control(api.probe(db.address))))?;
+
+        Client::new(&api.ns, b)?.wait("db.weave.local", &[db.address.ip()])?;
+        Client::new(&web.ns, a)?.wait("db.shop.weave.local", &[db.address.ip()])?;
+        Client::new(&web.ns, a)?.wait("db.weave.local", &NOBODY)?;
+        Client::new(&db.ns, a)?.wait("www.example.test", &NOBODY)?;
+
+        let explained = ["the containers share no network", "connect both containers to one network"];
+        wait_output(b, "policy why web db 80", &explained)?;
+        wait_output(b, "trace stranger db:80", &explained)?;
+        wait_output(b, "flows", &["denied by separate networks", "denied by an internal network"])?;
+        wait_output(a, "policy suggest shop", &["their ends share no network: default/stranger => shop/db"])?;
+
+        // The only packet of each job is its first.
+        for _ in 0..3 {
+            two.run(&format!(
+                "{RUN} --rm --network back --entrypoint ping {IMAGE} {} {}",
+                one_echo(),
+                db.address.ip()
+            ))?;
+        }
+        let flow = Flow::tcp(&api.ns, db.address, Duration::from_millis(20))?;
+        a.kill_agent()?;
+        a.relaunch()?;
+        a.wait_ready()?;
+        flow.finish_without_loss(20)?;
+        a.stop_agent()?;
+        a.ns()?.nft("delete table inet weave_policy")?;
+        stranger.probe(db.address).with_control(stranger.probe(published)).ensure_blocked()?;
+
+        // As at boot, the agent gets no answer from Docker's API.
+        drop((db, web));
+        a.launch(&AgentOptions::founder(2, &[b]).flag("--docker-api="))?;
+        a.wait_ready()?;
+        one.stop_daemon("TERM")?;
+        one.start_daemon()?;
+        let db = eventually("db runs", || Member::running(&one, "db", "back"))?;
+        api.wait_reaches(db.address)?;
+        ensure_all_dropped(
+            &[stranger.probe(db.address), db.probe(outside)]
+                .map(|probe| probe.with_control(api.probe(db.address))),
+        )?;
+
+        one.run("docker rm --force db web")?;
+        two.run("docker rm --force api")?;
+        [a, b].into_iter().try_for_each(|host| wait_table(host, false))
+    });
+}
+
+#[test]
+#[ignore = "needs podman: make test-system"]
+fn networks_of_podman_separate_containers_without_its_api() {
+    run_in_lab(|lab| {
+        let [a, b] = &two_nodes(lab, Version::Today, false)?;
+        let _outside = Server::start(lab.underlay(), "outside", PORT)?;
+        let outside = (OUTSIDE.parse::<IpAddr>()?, PORT).into();
+        let image = image(lab)?;
+        let (one, two) = (Podman::with_netavark(a, &image)?, Podman::with_netavark(b, &image)?);
+        for (host, podman) in [(a, &one), (b, &two)] {
+            let run_dir = format!("--opt=runDir={}", host.run_dir().display());
+            let data_dir = format!("--opt=dataDir={}", host.data_dir().display());
+            for (name, internal) in [("front", "--internal=false"), ("back", "--internal")] {
+                podman.run(&["network", "create", "--driver=weave", &run_dir, &data_dir, internal, name])?;
+            }
+        }
+        let db = Member::of_podman(&one, "db", "back")?;
+        let web = Member::of_podman(&one, "web", "front")?;
+        let api = Member::of_podman(&two, "api", "front,back")?;
+        for server in [db.address, web.address, outside] {
+            api.wait_reaches(server)?;
+        }
+        web.wait_reaches(api.address)?;
+        let stranger = b.pod("stranger")?;
+        let denied = [web.probe(db.address), Probe::tcp(stranger.ns(), web.address), db.probe(outside)];
+        ensure_all_dropped(&denied.map(|probe| probe.with_control(api.probe(db.address))))?;
+        Client::new(&web.ns, a)?.wait("api.weave.local", &[api.address.ip()])?;
+        Client::new(&web.ns, a)?.wait("db.weave.local", &NOBODY)?;
+        wait_output(b, "policy why web db 80", &["the source is in front, the destination in back"])
+    });
+}
+
+#[test]
+#[ignore = "needs Docker and the last release: make test-system"]
+fn upgrade_separates_running_containers_when_the_pages_policy_is_removed() {
+    run_in_lab(|lab| {
+        let [a, b] = &two_nodes(lab, Version::Released, true)?;
+        let docker = Docker::start(lab, a)?;
+        docker.run(&format!("{CREATE} shop"))?;
+        docker.run(&format!("{CREATE} blog"))?;
+        let db = Member::of_docker(&docker, "db", "shop", "")?;
+        let blog = Member::of_docker(&docker, "blog", "blog", "")?;
+        let old = b.pod("old")?;
+        let policy = lab.scratch().join("policies/open.yaml");
+        fs::write(&policy, manifest_of_page("/etc/weave/policies/open-networks.yaml")?)?;
+        wait_output(a, "policy why blog db 80", &["allowed by ClusterNetworkPolicy open-networks"])?;
+        let install = |host: &Host, version| {
+            host.stop_agent()?;
+            host.install(version, version)?;
+            host.relaunch()?;
+            host.wait_ready()
+        };
+
+        let flow = Flow::tcp(&blog.ns, db.address, Duration::from_millis(20))?;
+        install(a, Version::Today)?;
+        wait_warning(a, "the containers of b count as members of all networks", true)?;
+        wait_warning(a, "their own are unknown", false)?;
+        flow.finish_without_loss(20)?;
+        blog.wait_reaches(db.address)?;
+        let trial = lab.scratch().join("trial.yaml");
+        fs::write(&trial, manifest_of_page("without-open-networks.yaml")?)?;
+        let check = format!("policy check --observed {}", trial.display());
+        wait_output(a, &check, &["default/blog", "separate networks"])?;
+
+        fs::write(&policy, manifest_of_page("without-open-networks.yaml")?)?;
+        eventually("the networks are separate", || blog.probe(db.address).ensure_dropped())?;
+        let from_old = Probe::tcp(old.ns(), db.address);
+        from_old.reply()?;
+        install(b, Version::Today)?;
+        wait_warning(a, "members of all networks", false)?;
+        eventually("the upgraded node's container is separate", || from_old.ensure_dropped())?;
+        install(a, Version::Released)?;
+        blog.wait_reaches(db.address)
+    });
+}
+
+#[test]
+#[ignore = "needs Docker: make test-system"]
+fn committed_image_does_not_move_a_container_into_its_project() {
+    run_in_lab(|lab| {
+        let [a, _] = &two_nodes(lab, Version::Today, true)?;
+        fs::write(lab.scratch().join("policies/none.yaml"), manifest_of_page("without-open-networks.yaml")?)?;
+        let docker = Docker::start(lab, a)?;
+        docker.run(&format!("{CREATE} shop"))?;
+        docker.run(&format!("{CREATE} sandbox"))?;
+        let labels = "--label works.weave.namespace=shop --label works.weave.network/shop=true";
+        let db = Member::of_docker(&docker, "db", "shop", labels)?;
+        docker.run("docker commit db snapshot")?;
+        let project = "--label com.docker.compose.project=sandbox";
+        docker.run(&format!("{RUN} --detach --name copy --network sandbox {project} snapshot"))?;
+        wait_output(a, "status policy", &["sandbox/copy", "shop/db"])?;
+        let copy = Member::running(&docker, "copy", "sandbox")?;
+        copy.probe(db.address).with_control(Probe::tcp(&*a.ns()?, db.address)).ensure_dropped()?;
+
+        docker.run(&format!("{RUN} --detach --name unclear --network sandbox snapshot"))?;
+        wait_warning(a, "its image has the label that names its namespace", true)?;
+        ensure!(
+            !a.weave(&["status", "policy"])?.contains("shop/unclear"),
+            "the image has chosen the namespace"
+        );
+        Ok(())
+    });
+}
