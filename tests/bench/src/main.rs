@@ -11,6 +11,7 @@ mod dataplane;
 mod domains;
 mod exits;
 mod flow_log;
+mod full_node;
 mod idle;
 mod multicast;
 mod peers;
@@ -48,6 +49,8 @@ enum Part {
     DataPlane(&'static [Measurement]),
     /// ADD and DEL against the standard plugins.
     Attachment,
+    /// ADD and DEL next to many containers against few.
+    FullNode,
     /// An idle agent against its budgets.
     Idle,
     /// Changes to nftables against their budgets.
@@ -77,6 +80,7 @@ parts: handmade   the hand-made network against the underlay (needs no agent; no
        dataplane  TCP, UDP and round trips against the hand-made network; subsets: dataplane:streams,
                   dataplane:floods, dataplane:trips, dataplane:connections
        cni        ADD and DEL against Debian's bridge and host-local plugins
+       full-node  the agent's processor time for ADD and DEL next to 1,000 containers against 100
        tunnels    sleeve, quic and relay against fastdp; subsets:
                   tunnels:streams, tunnels:floods, tunnels:trips, tunnels:calls,
                   tunnels:ipv6 (IPv6 against IPv4, by fastdp and sleeve),
@@ -115,6 +119,7 @@ fn run() -> Result<()> {
             Part::HandMade => dataplane::hand_made(&settings, plan.rounds),
             Part::DataPlane(measurements) => dataplane::ours(&settings, plan.rounds, measurements),
             Part::Attachment => attachment::measure(&settings, plan.rounds),
+            Part::FullNode => full_node::measure(&settings, plan.rounds),
             Part::Multicast => multicast::measure(&settings, plan.rounds),
             Part::Peers => peers::measure(&settings, plan.rounds),
             Part::Exits => exits::measure(&settings, plan.rounds),
@@ -147,6 +152,7 @@ fn plan(mut arguments: impl Iterator<Item = String>) -> Result<Plan> {
             "handmade" => plan.parts.push(Part::HandMade),
             "dataplane" => plan.parts.push(Part::DataPlane(&Measurement::ALL)),
             "cni" => plan.parts.push(Part::Attachment),
+            "full-node" => plan.parts.push(Part::FullNode),
             "multicast" => plan.parts.push(Part::Multicast),
             "peers" => plan.parts.push(Part::Peers),
             "exits" => plan.parts.push(Part::Exits),
@@ -169,6 +175,7 @@ fn plan(mut arguments: impl Iterator<Item = String>) -> Result<Plan> {
             tunnels,
             Part::Multicast,
             Part::Attachment,
+            Part::FullNode,
             Part::Tables,
             Part::Policies,
             Part::FlowLog,
