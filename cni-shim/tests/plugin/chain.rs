@@ -212,7 +212,7 @@ fn host_local_can_assign_the_address() {
         assert_eq!((node.agent.addresses().allocations().len(), lab.leases()), (0, 1));
         assert!(reaches(&pod, GATEWAY), "{}{}", pod.ip("route"), pod.ip("addr"));
         assert_eq!(
-            attachments::external_ports(node.folder.path()).len(),
+            attachments::AttachmentFiles::new(node.folder.path()).external_ports().len(),
             1,
             "the port is missing in the desired state"
         );

@@ -20,6 +20,7 @@
 
 #![expect(missing_docs, reason = "only the program `weave` uses this crate")]
 
+mod allocations;
 mod effect;
 mod error;
 mod executor;
@@ -35,7 +36,7 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, watch};
 use weave_dataplane::driver::DriverEvent;
-use weave_ipam::{Allocation, RequestId};
+use weave_ipam::RequestId;
 use weave_members::MembersView;
 use weave_os::time::unix_time;
 use weave_peer::PeerEvent;
@@ -44,6 +45,7 @@ use weave_proto::peer::{PodAddress, RoutedBody};
 use weave_reporting::recorder::recorder;
 use weave_router::{QueryId, Router};
 
+pub use allocations::Allocations;
 pub use effect::{Batch, QueryEvent};
 pub use error::{EventLoopError, internal};
 pub use executor::{Executor, run_executor};
@@ -67,7 +69,7 @@ pub struct EventLoop {
     batches: mpsc::Sender<Batch>,
     pods: mpsc::Sender<PodAddress>,
     directory: watch::Sender<Directory>,
-    allocations: watch::Sender<Vec<Allocation>>,
+    allocations: Allocations,
     label_changes: watch::Sender<()>,
     /// The callers that wait for answers of the allocator, by the number of their request.
     callers: BTreeMap<u64, ReplySender>,
@@ -98,7 +100,7 @@ impl EventLoop {
             batches,
             pods,
             directory: watch::Sender::default(),
-            allocations: watch::Sender::default(),
+            allocations: Allocations::default(),
             label_changes: watch::Sender::default(),
             callers: BTreeMap::new(),
             next_request: 1,
@@ -118,18 +120,14 @@ impl EventLoop {
         self.label_changes.subscribe()
     }
 
-    /// Subscribes to this node's allocations. A change is published before its request is answered. The
-    /// status of a large mesh shows it only seconds later.
-    pub fn watch_allocations(&self) -> watch::Receiver<Vec<Allocation>> {
+    /// Returns this node's allocations. The status of a large mesh shows their changes only seconds later.
+    pub fn allocations(&self) -> Allocations {
         self.publish_allocations();
-        self.allocations.subscribe()
+        self.allocations.clone()
     }
 
     fn publish_allocations(&self) {
-        let is_changed = self.router.ipam().allocations().ne(self.allocations.borrow().iter());
-        if is_changed {
-            self.allocations.send_replace(self.router.ipam().allocations().cloned().collect());
-        }
+        self.allocations.publish(self.router.ipam().allocations());
     }
 
     /// Runs until all senders of inputs are gone or the executor has ended. It can be cancelled at any time,

@@ -25,6 +25,7 @@ use tokio::sync::{mpsc, watch};
 use weave_api::control::ControlSocket;
 use weave_api::http::{HttpServer, MapSource};
 use weave_cni_server::Paths;
+use weave_cni_server::attachments::AttachmentFiles;
 use weave_controllers::attachment::lost_pods;
 use weave_controllers::attachment::standing::Membership;
 use weave_controllers::exits::ExitsHandle;
@@ -40,7 +41,7 @@ use weave_dataplane::driver::TunnelError;
 use weave_diagnose::weave_net;
 use weave_dns::NameRegistry;
 use weave_event_loop::status_publisher::{StaticStatus, StatusPublisher};
-use weave_event_loop::{EventLoop, EventLoopHandle, Inbox, Input, MembersReceiver};
+use weave_event_loop::{Allocations, EventLoop, EventLoopHandle, Inbox, Input, MembersReceiver};
 use weave_node::net::NodeNetwork;
 use weave_node::policy::PolicyHandle;
 use weave_peer::Secrets;
@@ -156,7 +157,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     remove_weave_net_bridge(settings)?;
     let EngineAccess { policies, changes: policy_changes } =
         wiring.spawn_policy_engine(settings, channels.pods)?;
-    let flow_log = wiring.spawn_flow_log(settings, channels.core.event_loop.watch_allocations(), &policies);
+    let flow_log = wiring.spawn_flow_log(settings, &policies);
     let traffic = TrafficHandles { policies, flow_log, exits: wiring.spawn_exits(settings, name) };
     let node_parts =
         NodeParts { name, has_tun, steering, presence: store.presence(), status: channels.node_status };
@@ -232,6 +233,8 @@ struct Wiring {
     /// `None` unless the port of `--tcp-port` is open.
     tcp_port: Option<u16>,
     paths: Paths,
+    attachments: AttachmentFiles,
+    allocations: Allocations,
     node: NodeNetwork,
     notes: Notes,
     inputs: mpsc::Sender<Input>,
@@ -330,6 +333,8 @@ impl Wiring {
             tcp_port,
             exposure: ExposureSetting::load(&data_dir, settings.kubernetes.kubernetes),
             applied: AppliedHandle::new(notes.clone()),
+            attachments: AttachmentFiles::new(&data_dir).reporting_to(&notes),
+            allocations: event_loop.allocations(),
             paths: Paths { run_dir, data_dir, names: settings.names },
             node,
             notes,

@@ -8,14 +8,15 @@ mod files;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::Path;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use weave_proto::local::cni::{AttachmentKey, BootTime, ContainerDescription, HostPorts, PodPort};
 use weave_proto::networks::Network;
 
+use self::files::Attachments;
 pub use self::files::{AttachmentFiles, FileError};
-use super::docker_names::{self, container_name, has_endpoint_id, is_endpoint};
+use super::docker_names::{self, has_endpoint_id, is_endpoint};
 
 /// What a file says about an attachment.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -122,22 +123,31 @@ impl Attachment {
     }
 
     /// Returns the attachment whose interface this endpoint uses, if it has none itself.
-    pub(crate) fn shared_interface<'a>(&self, all: &'a [Self]) -> Option<&'a Self> {
-        let joined = self.joined().filter(|joined| !joined.has_interface)?;
-        // Joining leaves an endpoint without an interface only if Docker has named its namespace.
-        let has_the_interface =
-            |other: &JoinedEndpoint| other.has_interface && other.sandbox == joined.sandbox;
-        all.iter().find(|other| other.joined().is_some_and(has_the_interface))
+    pub(crate) fn shared_interface<'a>(
+        &self,
+        all: impl IntoIterator<Item = &'a Arc<Self>>,
+    ) -> Option<&'a Self> {
+        if !self.lacks_own_interface() {
+            return None;
+        }
+        all.into_iter().map(Arc::as_ref).find(|other| self.shares_interface_of(other))
     }
 
     /// Returns whether this endpoint has no interface itself, and uses that of `other`.
     pub(crate) fn shares_interface_of(&self, other: &Self) -> bool {
-        self.shared_interface(std::slice::from_ref(other)).is_some()
+        // Joining leaves an endpoint without an interface only if Docker has named its namespace.
+        self.joined().zip(other.joined()).is_some_and(|(own, other)| {
+            !own.has_interface && other.has_interface && other.sandbox == own.sandbox
+        })
     }
 
     /// Returns whether this endpoint has used the interface of another one, which is gone.
-    pub(crate) fn has_lost_interface(&self, all: &[Self]) -> bool {
-        self.joined().is_some_and(|joined| !joined.has_interface) && self.shared_interface(all).is_none()
+    fn has_lost_interface(&self, all: &Attachments) -> bool {
+        self.lacks_own_interface() && self.shared_interface(all.values()).is_none()
+    }
+
+    fn lacks_own_interface(&self) -> bool {
+        self.joined().is_some_and(|joined| !joined.has_interface)
     }
 }
 
@@ -219,37 +229,42 @@ impl From<Attachment> for StoredAttachment {
     }
 }
 
-/// Returns the ports of pods whose address another IPAM plugin assigned. The node's desired state needs them
-/// in addition to those in the store.
-pub fn external_ports(data_dir: &Path) -> Vec<PodPort> {
-    AttachmentFiles::new(data_dir).list().iter().filter_map(Attachment::external_port).collect()
-}
-
-/// Returns the addresses that the firewall must translate. A container of Docker has one interface for all
-/// its endpoints. Each key is the address of a further endpoint, and its value the address of that interface.
-pub fn translations(data_dir: &Path, pods: &[PodPort]) -> BTreeMap<IpAddr, IpAddr> {
-    // This runs whenever a container starts, so a node without Docker skips the files.
-    if !pods.iter().any(|port| container_name(port).is_some()) {
-        return BTreeMap::new();
+impl AttachmentFiles {
+    /// Returns the ports of pods whose address another IPAM plugin assigned. The node's desired state needs them
+    /// in addition to those in the store.
+    pub fn external_ports(&self) -> Vec<PodPort> {
+        self.inspect(|all| all.values().filter_map(|attachment| attachment.external_port()).collect())
     }
 
-    let all = AttachmentFiles::new(data_dir).list();
-    let mut translations = BTreeMap::new();
-    for attachment in &all {
-        if let Some(shared) = attachment.shared_interface(&all)
-            && let Some(from) = endpoint_address(attachment, pods)
-            && let Some(to) = endpoint_address(shared, pods)
-        {
-            translations.insert(from, to);
-        }
+    /// Returns whether an endpoint has used the interface of another one, which is gone.
+    pub(crate) fn has_lost_interface(&self, key: &AttachmentKey) -> bool {
+        self.inspect(|all| all.get(key).is_some_and(|attachment| attachment.has_lost_interface(all)))
     }
-    translations
-}
 
-/// Returns the address of an endpoint of Docker that has joined its container.
-fn endpoint_address(attachment: &Attachment, pods: &[PodPort]) -> Option<IpAddr> {
-    let joined = attachment.joined()?;
-    pods.iter().find(|pod| has_endpoint_id(pod, &joined.id)).map(|pod| pod.address)
+    /// Returns what all attachments of one container have in common. The key of an endpoint does not name its container.
+    pub fn container_id(&self, key: &AttachmentKey) -> String {
+        self.inspect(|all| all.get(key).and_then(|file| file.sandbox()).unwrap_or(&key.container).to_owned())
+    }
+
+    /// Returns the addresses that the firewall must translate. A container of Docker has one interface for all
+    /// its endpoints. Each key is the address of a further endpoint, and its value the address of that interface.
+    /// `port_of` returns the port of an attachment.
+    pub fn translations(
+        &self,
+        port_of: impl Fn(&AttachmentKey) -> Option<PodPort>,
+    ) -> BTreeMap<IpAddr, IpAddr> {
+        let address = |attachment: &Attachment| {
+            let id = &attachment.joined()?.id;
+            port_of(&attachment.key).filter(|port| has_endpoint_id(port, id)).map(|port| port.address)
+        };
+        self.inspect(|all| {
+            let translation = |further: &Arc<Attachment>| {
+                let shared = further.shared_interface(all.values())?;
+                Some((address(further)?, address(shared)?))
+            };
+            all.values().filter_map(translation).collect()
+        })
+    }
 }
 
 #[cfg(test)]

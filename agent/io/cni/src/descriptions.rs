@@ -4,12 +4,10 @@
 //! A CNI runtime and `weave attach` pass the description with the ADD. Docker and podman do not, so the agent
 //! asks them when the container has started. A description is in the attachment's file, and ends with it.
 
-use std::collections::BTreeMap;
-
 use weave_proto::local::cni::{Add, AttachmentKey, CniError, ContainerDescription, ErrorCode, PodPort};
 use weave_proto::networks::Network;
 
-use super::attachments::{Attachment, AttachmentKind, FileError};
+use super::attachments::{Attachment, AttachmentFiles, AttachmentKind, FileError};
 use super::docker_names::{endpoint_id, is_endpoint};
 use super::networks::add_networks;
 use super::{AddressAllocator, Cni, PortManager, is_attached_interface};
@@ -44,6 +42,26 @@ pub enum Runtime {
 }
 
 impl AttachedContainer {
+    /// Returns the attachments that have a port on the bridge. `attachments` must have all those of their containers, each
+    /// with the port that the allocator has. An ADD writes the file before it stores the address, so the description is
+    /// not older than that port.
+    pub fn read(files: &AttachmentFiles, attachments: Vec<(AttachmentKey, Option<PodPort>)>) -> Vec<Self> {
+        let mut containers = Vec::new();
+        let mut their_files = Vec::new();
+        for (key, allocated) in attachments {
+            let file = files.get(&key);
+            let Some(port) = file.as_ref().and_then(Attachment::external_port).or(allocated) else {
+                continue;
+            };
+            let description = file.as_ref().and_then(|file| file.description.clone());
+            let has_lost_interface = files.has_lost_interface(&key);
+            containers.push(Self { key, port, description, has_lost_interface, networks: Vec::new() });
+            their_files.extend(file);
+        }
+        add_networks(&mut containers, their_files.iter());
+        containers
+    }
+
     /// Returns whether the agent has found the container only in the kernel, which has neither the path of
     /// its network namespace nor the ID of its endpoint.
     pub const fn is_recovered(&self) -> bool {
@@ -77,50 +95,6 @@ pub(super) fn is_podman_container(key: &AttachmentKey, pod: Option<&str>) -> boo
 }
 
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
-    /// Returns the containers that have a port on the bridge.
-    ///
-    /// # Errors
-    /// Returns an error if the allocator does not list its addresses, as when the agent is stopping.
-    pub async fn containers(&self) -> Result<Vec<AttachedContainer>, CniError> {
-        // An ADD writes the file before it stores the address. So in this order, no container lacks its
-        // description.
-        let allocations = self.addresses.list().await?;
-        let mut ports = BTreeMap::new();
-        for allocation in allocations {
-            if let Some(port) = allocation.port {
-                ports.insert(allocation.key, port);
-            }
-        }
-
-        let all = self.list_attachments().await;
-        let lost: Vec<_> =
-            all.iter().filter(|file| file.has_lost_interface(&all)).map(|file| file.key.clone()).collect();
-        let mut descriptions = BTreeMap::new();
-        for Attachment { key, kind, description, .. } in all.iter().cloned() {
-            if let AttachmentKind::ExternalPod { port, .. } = kind {
-                ports.insert(key.clone(), port);
-            }
-            if let Some(description) = description {
-                descriptions.insert(key, description);
-            }
-        }
-
-        let mut containers = Vec::new();
-        for (key, port) in ports {
-            let description = descriptions.remove(&key);
-            let has_lost_interface = lost.contains(&key);
-            containers.push(AttachedContainer {
-                key,
-                port,
-                description,
-                has_lost_interface,
-                networks: Vec::new(),
-            });
-        }
-        add_networks(&mut containers, all.iter());
-        Ok(containers)
-    }
-
     /// Replaces the description of a container. Returns when network policies use it.
     ///
     /// # Errors
@@ -149,7 +123,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         if is_attached_interface(&add.key.interface) {
             for sibling in self.try_list_attachments().await? {
                 if sibling.key.container == add.key.container && sibling.description.is_some() {
-                    return Ok(sibling.description);
+                    return Ok(sibling.description.clone());
                 }
             }
         }

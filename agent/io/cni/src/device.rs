@@ -6,7 +6,7 @@
 
 #![expect(clippy::wildcard_enum_match_arm, reason = "other attributes of kernel objects are ignored")]
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use netlink_packet_route::RouteNetlinkMessage;
@@ -115,6 +115,32 @@ impl FoundDevice {
             Some(alias) => self.is_veth && alias.label == key.label(),
             None => self.is_veth && self.mac == Some(key.host_mac()),
         }
+    }
+}
+
+/// The node's veth devices, indexed by what [`FoundDevice::is_host_end_of`] compares.
+#[derive(Default)]
+pub(super) struct HostEnds {
+    by_label: BTreeMap<String, FoundDevice>,
+    /// Only those without an alias.
+    by_mac: BTreeMap<[u8; 6], FoundDevice>,
+}
+
+impl HostEnds {
+    pub(super) fn new(veths: Vec<FoundDevice>) -> Self {
+        let mut ends = Self::default();
+        for device in veths {
+            if let Some(alias) = &device.alias {
+                ends.by_label.entry(alias.label.clone()).or_insert(device);
+            } else if let Some(mac) = device.mac {
+                ends.by_mac.entry(mac).or_insert(device);
+            }
+        }
+        ends
+    }
+
+    pub(super) fn of(&self, key: &AttachmentKey) -> Option<&FoundDevice> {
+        self.by_label.get(&key.label()).or_else(|| self.by_mac.get(&key.host_mac()))
     }
 }
 

@@ -13,6 +13,7 @@ mod names;
 mod ports;
 
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use weave_ipam::{Allocation, PortPlan};
 use weave_proto::Names;
@@ -223,7 +224,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         &self,
         key: &AttachmentKey,
         sandbox: Option<&str>,
-    ) -> Result<Option<Attachment>, FileError> {
+    ) -> Result<Option<Arc<Attachment>>, FileError> {
         let Some(sandbox) = sandbox else { return Ok(None) };
         let all = self.try_list_attachments().await?;
         Ok(all.into_iter().find(|other| other.key != *key && other.is_interface_of(sandbox)))
@@ -232,7 +233,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Makes the firewall translate the address of an endpoint that shares another one's interface.
     ///
     /// The node knows Docker's ports by their names, and updates its
-    /// [translations](crate::attachments::translations) when a port changes. Docker reports the container's
+    /// [translations](crate::attachments::AttachmentFiles::translations) when a port changes. Docker reports the container's
     /// name only after the start, so the port has the endpoint's short ID until then.
     async fn start_translation(&self, key: &AttachmentKey, id: &str, port: &PodPort) -> Result<(), CniError> {
         let name = match &port.pod {

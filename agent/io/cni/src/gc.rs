@@ -15,7 +15,7 @@ use weave_proto::local::cni::{AttachmentKey, BootTime, CniError, Gc};
 
 use super::attachments::Attachment;
 use super::del::{DetachRequest, Keep};
-use super::device::{FoundDevice, devices_with_alias, veth_devices};
+use super::device::{FoundDevice, HostEnds, devices_with_alias, veth_devices};
 use super::docker_names::is_endpoint;
 use super::{AddressAllocator, Cni, PortManager};
 
@@ -66,7 +66,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             // The list cannot have an address that was assigned after the runtime made it.
             let may_be_in_use = valid.contains(&file.key) || file.begun.is_after(&gc.begun);
             if is_own_address && !may_be_in_use {
-                stale.push(file.key);
+                stale.push(file.key.clone());
             }
         }
         self.detach_all(stale, Keep::NewerThan(gc.begun.clone())).await
@@ -84,7 +84,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         };
         for attachment in self.list_attachments().await {
             if !attachment.is_external_pod() && attachment.begun.boot != self.boot {
-                stale.insert(attachment.key);
+                stale.insert(attachment.key.clone());
             }
         }
         if stale.is_empty() {
@@ -116,7 +116,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let now = self.now();
         for attachment in self.list_attachments().await {
             if attachment.is_external_pod() || is_old_endpoint(&attachment, &now) {
-                keys.insert(attachment.key);
+                keys.insert(attachment.key.clone());
             }
         }
         keys.retain(is_wanted);
@@ -124,10 +124,10 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             return Ok(Vec::new());
         }
 
-        let devices = self.with_netlink(veth_devices).await?;
+        let devices = HostEnds::new(self.with_netlink(veth_devices).await?);
         let mut pods = Vec::new();
         for key in keys {
-            let host_end = devices.iter().find(|device| device.is_host_end_of(&key)).cloned();
+            let host_end = devices.of(&key).cloned();
             pods.push(StoredPod { key, host_end });
         }
         Ok(pods)

@@ -59,7 +59,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let _turn = self.host_ports_update.lock().await;
         let mut attachments = self.try_list_attachments().await?;
         attachments.sort_by_key(|attachment| attachment.begun.nanoseconds);
-        let pods = attachments.into_iter().filter_map(|attachment| attachment.host_ports).collect();
+        let pods = attachments.iter().filter_map(|attachment| attachment.host_ports.clone()).collect();
         self.ports
             .set_host_ports(pods)
             .await

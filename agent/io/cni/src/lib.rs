@@ -171,11 +171,16 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         Self { names, ..self }
     }
 
-    /// Reports failures of pods, of their files and of the regular clean-up to `notes`.
+    /// Shares the attachments with the other parts of the agent that read `files`.
+    #[must_use]
+    pub fn with_files(self, files: AttachmentFiles) -> Self {
+        Self { files, ..self }
+    }
+
+    /// Reports failures of pods and of the regular clean-up to `notes`.
     #[must_use]
     pub fn with_notes(self, notes: Notes) -> Self {
-        let files = self.files.reporting_to(&notes);
-        Self { files, notes, ..self }
+        Self { notes, ..self }
     }
 
     /// Returns the allocator.
@@ -233,13 +238,13 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     }
 
     /// Calls [`AttachmentFiles::list`] without blocking other tasks.
-    async fn list_attachments(&self) -> Vec<Attachment> {
+    async fn list_attachments(&self) -> Vec<Arc<Attachment>> {
         let files = self.files.clone();
         self.blocking(move || files.list()).await
     }
 
     /// Calls [`AttachmentFiles::try_list`] without blocking other tasks.
-    async fn try_list_attachments(&self) -> Result<Vec<Attachment>, FileError> {
+    async fn try_list_attachments(&self) -> Result<Vec<Arc<Attachment>>, FileError> {
         let files = self.files.clone();
         self.blocking(move || files.try_list()).await
     }

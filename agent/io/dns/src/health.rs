@@ -14,6 +14,7 @@
 //! its node's listing, next to a *mark* with its health: an entry without an address. A *listing* is one peer's
 //! part of the directory of names.
 
+use std::cell::LazyCell;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -29,7 +30,7 @@ pub enum Health {
     Healthy,
     /// The check has not passed yet, and the runtime still waits for that.
     Starting,
-    /// The check fails.
+    /// The check fails, or the container has got its stop signal.
     Unhealthy,
 }
 
@@ -50,7 +51,9 @@ pub(crate) fn marks<'a>(
     reports: impl Iterator<Item = &'a HealthReport>,
     names: &[NameEntry],
 ) -> Vec<NameEntry> {
-    let named: BTreeSet<_> = names.iter().map(|entry| (entry.container.as_str(), entry.address)).collect();
+    let named = LazyCell::new(|| {
+        BTreeSet::from_iter(names.iter().map(|entry| (entry.container.as_str(), entry.address)))
+    });
     let mut marks = Vec::new();
     for HealthReport { container, address, health } in reports {
         if named.contains(&(container.get(..CONTAINER_LEN).unwrap_or(container), *address)) {

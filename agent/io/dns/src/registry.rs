@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex};
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
+use weave_os::changes::{ChangeFeed, ChangedKeys};
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::local::directory::NameSelection;
 use weave_proto::local::status::AllocationStatus;
@@ -53,6 +54,7 @@ impl Registration {
 pub struct NameRegistry {
     domain: Domain,
     names: watch::Sender<BTreeSet<Registration>>,
+    changed_addresses: ChangeFeed<IpAddr>,
     /// Locked during a write, so that an older state cannot replace a newer one.
     file: Arc<Mutex<DataFile>>,
     invalid: InvalidNames,
@@ -67,6 +69,7 @@ impl NameRegistry {
         Self {
             domain,
             names: watch::Sender::new(names),
+            changed_addresses: ChangeFeed::default(),
             file: Arc::new(Mutex::new(file)),
             invalid: InvalidNames::new(notes.clone()),
             notes,
@@ -123,6 +126,7 @@ impl NameRegistry {
                 return false;
             }
             let is_changed = !new.is_empty();
+            new.iter().for_each(|added| self.changed_addresses.mark(&added.address));
             all.extend(new);
             is_changed
         });
@@ -203,7 +207,9 @@ impl NameRegistry {
     fn remove_if(&self, is_selected: impl Fn(&Registration) -> bool) -> bool {
         let is_changed = self.names.send_if_modified(|all| {
             let before = all.len();
-            all.retain(|known| !is_selected(known));
+            for removed in all.extract_if(.., is_selected) {
+                self.changed_addresses.mark(&removed.address);
+            }
             all.len() < before
         });
         if is_changed {
@@ -242,8 +248,15 @@ impl NameRegistry {
 
     /// Returns the names for this peer's listing.
     pub fn entries(&self) -> Vec<NameEntry> {
-        let entries: BTreeSet<_> = self.names.borrow().iter().map(Registration::to_entry).collect();
-        entries.into_iter().collect()
+        let mut entries: Vec<_> = self.names.borrow().iter().map(Registration::to_entry).collect();
+        entries.sort_unstable();
+        entries.dedup();
+        entries
+    }
+
+    /// Returns a reader of the addresses whose names change from now on.
+    pub fn changed_addresses(&self) -> ChangedKeys<IpAddr> {
+        self.changed_addresses.subscribe()
     }
 
     /// Returns a receiver that reports each later change.

@@ -1,6 +1,7 @@
 //! What the agent takes from the operating system: tasks, locks, clocks, random bytes, listening sockets,
 //! memory, text files, and the execution of its own binary.
 
+pub mod changes;
 pub mod erasing_allocator;
 pub mod exec;
 pub mod listen;

@@ -105,6 +105,17 @@ impl Compiler {
         }
     }
 
+    /// Sets the pod of this node that has one address, and its port for [`Self::cover_multicast`].
+    pub fn set_attached_at(&mut self, address: Ipv4Addr, pod: Option<ObjectName>, port: Option<&str>) {
+        if self.ruleset.multicast_range.is_some() {
+            Update::One(address, port.map(str::to_owned)).apply_to(&mut self.ruleset.ports);
+        }
+        let is_changed = self.addresses.set_attached_at(address, pod);
+        if is_changed {
+            self.update_address(address);
+        }
+    }
+
     /// Applies the rules also to multicast between the pods of `range`. `ports` are those of this node's
     /// pods.
     pub fn cover_multicast(&mut self, range: Cidr, ports: BTreeMap<Ipv4Addr, String>) {

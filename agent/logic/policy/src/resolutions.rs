@@ -136,6 +136,14 @@ impl Resolutions {
         }
     }
 
+    /// Like [`Self::set_pods`], for one address. `device` is `None` if no pod has it.
+    pub fn set_pod(&mut self, pod: Ipv4Addr, device: Option<&str>) {
+        match device {
+            Some(device) => _ = self.register_pod(pod, device.into()),
+            None => self.has_outdated_openings |= self.pods.remove(&pod).is_some(),
+        }
+    }
+
     /// Adds a pod if it is new, and returns its resolutions. A known address at another device belongs to a
     /// new pod, so its earlier resolutions are forgotten.
     fn register_pod(&mut self, pod: Ipv4Addr, device: ArcStr) -> &mut PodResolutions {

@@ -189,6 +189,10 @@ impl Ruleset {
 
     /// Computes [`Self::domain_sets`] from the chains.
     pub(crate) fn update_domain_sets(&mut self) {
+        if !self.sets.values().any(|set| matches!(set, Elements::Domains(_))) {
+            self.domain_sets.clear();
+            return;
+        }
         let of_pods = self.egress.iter().map(|(pod, chain)| (*pod, self.domain_sets_of(chain)));
         self.domain_sets = of_pods.filter(|(_, sets)| !sets.is_empty()).collect();
     }
@@ -238,12 +242,15 @@ impl Ruleset {
         let mut used = BTreeSet::new();
         let mut next: Vec<&str> =
             self.egress.values().chain(self.ingress.values()).map(String::as_str).collect();
+        // Replicas share their chains, and mostly have adjacent addresses.
+        next.dedup();
 
         while let Some(name) = next.pop() {
-            let Some(chain) = self.chains.get(name) else { continue };
-            if !used.insert(name.to_owned()) {
+            if used.contains(name) {
                 continue;
             }
+            let Some(chain) = self.chains.get(name) else { continue };
+            used.insert(name.to_owned());
             for rule in &chain.rules {
                 if let ChainVerdict::Goto(chain) = &rule.verdict {
                     next.push(chain);

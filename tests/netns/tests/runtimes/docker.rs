@@ -418,6 +418,53 @@ fn timed_container_is_found_within_a_second_of_its_start() {
 
 #[test]
 #[ignore = "needs Docker: make test-system"]
+fn replica_leaves_dns_at_its_stop_signal_only() {
+    run_in_lab(|lab| {
+        let scene = Scene::new(lab, &[])?;
+        scene.docker.run(&format!("{CREATE} weave"))?;
+        // The first process of a container ignores these signals, because it has no handlers.
+        let options = "--detach --network weave --network-alias api --stop-signal SIGUSR1";
+        let mut addresses = Vec::new();
+        for name in ["reloaded", "stopped", "other"] {
+            scene.docker.run(&format!("{RUN} {options} --name {name} {IMAGE}"))?;
+            addresses.push(scene.wait_found(name, name)?);
+        }
+        let client = Client::new(scene.far.ns(), &scene.other)?;
+        scene.docker.run("docker kill --signal HUP reloaded")?;
+        scene.docker.run("docker kill --signal USR1 stopped")?;
+        client.wait("api.weave.local", &[addresses[0], addresses[2]])?;
+        ping(scene.far.ns(), addresses[1])?;
+
+        scene.docker.run("docker restart stopped")?;
+        addresses[1] = scene.wait_found("stopped", "stopped")?;
+        client.wait("api.weave.local", &addresses)
+    });
+}
+
+#[test]
+#[ignore = "needs Docker: make test-system STAGE=long"]
+fn long_container_that_docker_has_given_up_on_is_named() {
+    run_in_lab(|lab| {
+        let Scene { mut docker, host, .. } = Scene::new(lab, &[])?;
+        docker.run(&format!("{CREATE} weave"))?;
+        docker.run(&format!("{RUN} --detach --network weave --restart always --name till {IMAGE}"))?;
+        docker.run(&format!(
+            "{RUN} --detach --network weave --restart unless-stopped --name retired {IMAGE}"
+        ))?;
+        docker.run("docker stop retired")?;
+        docker.stop_daemon("TERM")?;
+        host.stop_agent()?;
+        docker.start_daemon()?;
+
+        host.relaunch()?;
+        wait_warning(&host, "while the agent was down: till;", true)?;
+        docker.run("docker start till")?;
+        wait_warning(&host, "while the agent was down", false)
+    });
+}
+
+#[test]
+#[ignore = "needs Docker: make test-system"]
 fn name_leaves_out_unready_replicas_unless_none_is_healthy() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab, &[])?;

@@ -41,7 +41,8 @@ pub fn restore(data_dir: &Path, range: Cidr, store: &Store, loaded: &mut Loaded)
     let files = AttachmentFiles::new(data_dir);
     let stored = loaded.ipam.allocations.iter().chain(&loaded.ipam.lost).map(|allocation| &allocation.key);
     let in_files = files.list().into_iter().filter(|attachment| !attachment.is_only_description());
-    let known: BTreeSet<_> = stored.cloned().chain(in_files.map(|attachment| attachment.key)).collect();
+    let known: BTreeSet<_> =
+        stored.cloned().chain(in_files.map(|attachment| attachment.key.clone())).collect();
 
     let mut found = running_pods().context("cannot look for running pods")?;
     found.retain(|pod| !known.contains(&pod.key));

@@ -5,15 +5,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use weave_cni_server::attachments::AttachmentFiles;
 use weave_dns::NameRegistry;
+use weave_event_loop::Allocations;
 use weave_flow_log::{End, Holders, HoldersAnswer, Naming, Occupant, Workload};
 use weave_ipam::Allocation;
+use weave_os::changes::ChangedKeys;
 use weave_os::sync::lock;
 use weave_proto::local::cni::{AttachmentKey, PodPort};
 use weave_proto::local::status::AllocationStatus;
@@ -32,8 +33,31 @@ pub struct LocalEnds {
     /// Whether containers are ends of the type `workload`. The JSON of a node with `--policy-dir` has that
     /// form.
     merges_replicas: bool,
-    data_dir: PathBuf,
+    attachments: AttachmentFiles,
+    changes: Changes,
     known: Arc<Mutex<HolderState>>,
+}
+
+/// What has changed since the last update, in each source.
+#[derive(Debug, Clone)]
+struct Changes {
+    allocations: ChangedKeys<(AttachmentKey, IpAddr)>,
+    containers: ChangedKeys<(AttachmentKey, IpAddr)>,
+    names: Option<ChangedKeys<IpAddr>>,
+}
+
+impl Changes {
+    fn take(&self) -> BTreeSet<IpAddr> {
+        let keyed = self.allocations.take().into_iter().chain(self.containers.take());
+        keyed.map(|(_, address)| address).chain(self.names.iter().flat_map(ChangedKeys::take)).collect()
+    }
+}
+
+/// The addresses whose holders an update reads.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Extent {
+    Changed,
+    All,
 }
 
 /// What runs on this node.
@@ -71,24 +95,30 @@ impl LocalEnds {
     /// Creates the holders of a node. `dns_names` is `None` in Kubernetes.
     pub fn new(
         node_name: String,
-        allocations: watch::Receiver<Vec<Allocation>>,
+        allocations: &Allocations,
         dns_names: Option<NameRegistry>,
         identities: Identities,
-        data_dir: PathBuf,
+        attachments: AttachmentFiles,
     ) -> Self {
+        let changes = Changes {
+            allocations: allocations.changes(),
+            containers: identities.local_changes(),
+            names: dns_names.as_ref().map(NameRegistry::changed_addresses),
+        };
         Self {
             node_name,
-            allocations,
+            allocations: allocations.subscribe(),
             platform: dns_names.map_or(Platform::Kubernetes, Platform::Containers),
             identities,
             merges_replicas: false,
-            data_dir,
+            attachments,
+            changes,
             known: Arc::default(),
         }
     }
 
-    /// Notes each change of a holder at once, because a pod may be gone before its connections are read. Ends
-    /// with the event loop.
+    /// Notes each change of a holder at once, because a pod may be gone before its connections are read. Never
+    /// returns.
     pub async fn follow(self) {
         let mut allocations = self.allocations.clone();
         let mut own_pods = self.identities.own_pods().subscribe();
@@ -98,15 +128,16 @@ impl LocalEnds {
             Platform::Containers(names) => Some(names.subscribe()),
             Platform::Kubernetes => None,
         };
+        let mut extent = Extent::All;
         loop {
-            self.update();
-            tokio::select! {
-                changed = allocations.changed() => if changed.is_err() { return },
-                Ok(()) = own_pods.changed() => {}
-                Ok(()) = containers.changed() => {}
-                Ok(()) = departed.changed() => {}
-                Some(Ok(())) = OptionFuture::from(names.as_mut().map(watch::Receiver::changed)) => {}
-            }
+            self.update(extent);
+            extent = tokio::select! {
+                Ok(()) = allocations.changed() => Extent::Changed,
+                Ok(()) = own_pods.changed() => Extent::All,
+                Ok(()) = containers.changed() => Extent::Changed,
+                Ok(()) = departed.changed() => Extent::All,
+                Some(Ok(())) = OptionFuture::from(names.as_mut().map(watch::Receiver::changed)) => Extent::Changed,
+            };
         }
     }
 
@@ -116,15 +147,15 @@ impl LocalEnds {
         Self { merges_replicas, ..self }
     }
 
-    /// Reads the attachments of external pods from the disk, and updates all holders.
+    /// Reads the attachments of external pods, and updates all holders.
     pub(super) fn update_with_external(&self) {
-        let attachments = AttachmentFiles::new(&self.data_dir).list().into_iter();
+        let attachments = self.attachments.list().into_iter();
         let external = attachments.filter_map(|attachment| {
             let port = attachment.external_port()?;
             Some(to_status(&attachment.key, port.address, Some(&port)))
         });
         self.known().external = external.collect();
-        self.update();
+        self.update(Extent::All);
     }
 
     /// Returns who had an address at `time_ms`.
@@ -158,7 +189,7 @@ impl LocalEnds {
     /// Notes the present holder of an address, with its present name.
     pub(super) fn refresh(&self, address: IpAddr) {
         if self.allocated_to(address).is_some() {
-            self.update();
+            self.update(Extent::Changed);
         } else {
             self.update_with_external();
         }
@@ -166,7 +197,7 @@ impl LocalEnds {
 
     /// Updates all holders, and returns the present and former ones of these addresses.
     pub(super) fn answer(&self, addresses: &[IpAddr]) -> HoldersAnswer {
-        self.update();
+        self.update(Extent::All);
         self.known().holders.answer(addresses, now_ms())
     }
 
@@ -178,19 +209,23 @@ impl LocalEnds {
         lock(&self.known)
     }
 
-    /// Notes the present holders of all addresses, and the names of former ones that have become known.
-    fn update(&self) {
+    /// Notes the present holders of addresses, and the names of former ones that have become known.
+    fn update(&self, extent: Extent) {
         // The lock comes first, so that no update overwrites a newer one.
         let mut known = self.known();
         let HolderState { holders, external, unnamed } = &mut *known;
-        let allocations = self.described_allocations(external);
+        let changed = self.changes.take();
+        if extent == Extent::Changed && changed.is_empty() {
+            return;
+        }
+        let is_selected = |address| extent == Extent::All || changed.contains(&address);
+        let allocations = self.described_allocations(external, is_selected);
 
-        let held: BTreeSet<_> = holders.addresses().collect();
-        let mut earlier = std::mem::take(unnamed);
+        let mut earlier: BTreeMap<_, _> = unnamed.extract_if(.., |key, _| is_selected(key.address)).collect();
         let mut occupants = BTreeMap::new();
         for allocation in allocations {
             let address = allocation.address;
-            let last_seen = if held.contains(&address) { LastSeen::Held } else { LastSeen::Free };
+            let last_seen = if holders.is_held(address) { LastSeen::Held } else { LastSeen::Free };
             let occupant = self.occupant(&allocation, last_seen);
             let key = HolderKey { address, id: occupant.id.clone() };
             let described = match earlier.remove(&key) {
@@ -203,7 +238,10 @@ impl LocalEnds {
             }
             occupants.insert(address, occupant);
         }
-        holders.update(occupants, now_ms());
+        match extent {
+            Extent::Changed => holders.update_addresses(changed, occupants, now_ms()),
+            Extent::All => holders.update(occupants, now_ms()),
+        }
 
         // The remaining ones have left before their names were known.
         for (key, former) in earlier {
@@ -214,11 +252,18 @@ impl LocalEnds {
         }
     }
 
-    /// Returns the addresses of the `external` pods and those of the allocator, each with its DNS names.
-    fn described_allocations(&self, external: &[AllocationStatus]) -> Vec<AllocationStatus> {
-        let mut allocations = external.to_vec();
+    /// Returns the selected addresses of the `external` pods and those of the allocator, each with its DNS names.
+    fn described_allocations(
+        &self,
+        external: &[AllocationStatus],
+        is_selected: impl Fn(IpAddr) -> bool,
+    ) -> Vec<AllocationStatus> {
+        let mut allocations: Vec<_> =
+            external.iter().filter(|pod| is_selected(pod.address)).cloned().collect();
         for Allocation { key, address, port, .. } in self.allocations.borrow().iter() {
-            allocations.push(to_status(key, *address, port.as_ref()));
+            if is_selected(*address) {
+                allocations.push(to_status(key, *address, port.as_ref()));
+            }
         }
         if let Platform::Containers(names) = &self.platform {
             names.describe(&mut allocations);

@@ -93,6 +93,9 @@ pub struct ListedContainer {
 #[serde(rename_all = "lowercase")]
 pub(super) enum ContainerState {
     Running,
+    /// podman has sent the stop signal, or has not removed the network of the ended container yet.
+    #[serde(alias = "stopped")]
+    Stopping,
     Exited,
     #[default]
     #[serde(other)]
@@ -159,6 +162,8 @@ pub(super) struct ContainerDetails {
     #[serde(deserialize_with = "lenient")]
     pub(super) config: ContainerConfig,
     #[serde(deserialize_with = "lenient")]
+    pub(super) state: DetailedState,
+    #[serde(deserialize_with = "lenient")]
     pub(super) host_config: Option<HostConfig>,
     #[serde(deserialize_with = "lenient")]
     pub(super) network_settings: NetworkSettings,
@@ -223,6 +228,24 @@ pub(super) struct ContainerConfig {
     pub(super) hostname: String,
     #[serde(deserialize_with = "lenient")]
     pub(super) domainname: String,
+    /// A name or a number. Empty for the default.
+    #[serde(deserialize_with = "lenient")]
+    pub(super) stop_signal: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct DetailedState {
+    /// Why the last start has failed. Empty if it has not.
+    #[serde(deserialize_with = "lenient")]
+    pub(super) error: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct RestartPolicy {
+    #[serde(deserialize_with = "lenient")]
+    pub(super) name: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -237,6 +260,8 @@ pub(super) struct HostConfig {
     pub(super) dns_search: Vec<String>,
     #[serde(deserialize_with = "lenient")]
     pub(super) dns_options: Vec<String>,
+    #[serde(deserialize_with = "lenient")]
+    pub(super) restart_policy: RestartPolicy,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -367,6 +392,7 @@ pub(super) struct Event {
 pub(super) enum EventAction {
     Start,
     Rename,
+    Kill,
     Die,
     HealthStatus,
     #[default]
@@ -378,6 +404,7 @@ impl From<String> for EventAction {
         match action.as_str() {
             "start" => Self::Start,
             "rename" => Self::Rename,
+            "kill" => Self::Kill,
             "die" => Self::Die,
             // Docker appends the new state, as in `health_status: healthy`.
             other if other.starts_with("health_status") => Self::HealthStatus,
@@ -389,6 +416,8 @@ impl From<String> for EventAction {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct EventActor {
+    #[serde(rename = "ID", deserialize_with = "lenient")]
+    pub(super) id: String,
     /// The container's labels, mixed with its name and other properties.
     #[serde(deserialize_with = "lenient")]
     pub(super) attributes: ContainerLabels,

@@ -55,14 +55,28 @@ pub async fn watch(
 }
 
 /// Waits until a container of Docker loses its interface: one of `attached`, or one that is attached later.
-async fn wait_for_docker_departure(identities: &Identities, mut attached: Vec<LocalContainer>) -> Result<()> {
+async fn wait_for_docker_departure(identities: &Identities, attached: Vec<LocalContainer>) -> Result<()> {
     let mut local = identities.local();
-    while !attached.iter().any(|container| has_left_docker(container, identities)) {
-        // Take the list before the change, so that the next pass finds what the change has removed.
-        attached = Vec::from_iter(local.borrow_and_update().values().cloned());
+    let changes = identities.local_changes();
+    let of_docker = |container: &&LocalContainer| container.attached.runtime() == Runtime::Docker;
+    let mut known: BTreeSet<_> = attached
+        .iter()
+        .chain(local.borrow().values())
+        .filter(of_docker)
+        .map(|container| container.attached.key.clone())
+        .collect();
+    let mut changed = known.clone();
+    loop {
+        for key in changed {
+            match local.borrow().get(&key) {
+                Some(container) if of_docker(&container) => _ = known.insert(key),
+                None if known.contains(&key) => return Ok(()),
+                Some(_) | None => {}
+            }
+        }
         local.changed().await?;
+        changed = changes.take().into_iter().map(|(key, _)| key).collect();
     }
-    Ok(())
 }
 
 /// The API sockets of the runtimes. `None` for one that the agent must not ask.
@@ -131,16 +145,10 @@ fn is_detached(endpoint: &Endpoint, attached: &[LocalContainer]) -> bool {
 }
 
 /// Returns false if systemd would start a stopped Docker for a connection to its socket.
-fn may_ask_docker() -> bool {
+pub(super) fn may_ask_docker() -> bool {
     let is_docker_running = Path::new("/run/docker.pid").exists();
     let has_systemd = Path::new("/run/systemd/system").exists();
     is_docker_running || !has_systemd
-}
-
-/// Returns whether this is a container of Docker that is no longer attached.
-fn has_left_docker(container: &LocalContainer, identities: &Identities) -> bool {
-    container.attached.runtime() == Runtime::Docker
-        && !identities.local.borrow().contains_key(&container.attached.key)
 }
 
 fn warning(detached: &BTreeSet<String>) -> Option<String> {

@@ -17,8 +17,9 @@ mod missing_dns;
 mod networks;
 mod observed;
 mod policies;
+mod stopping;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,6 +38,7 @@ use self::endpoint_names::{EndpointNames, Naming};
 use self::engine::{Events, inspect, inspect_image, list_containers, open_events};
 pub use self::networks::{DockerNetworks, NetworkOptions};
 use self::observed::ObservedContainers;
+use self::stopping::StoppingContainers;
 pub use super::api::ListedContainer;
 use super::api::{Event, EventAction};
 use super::compose;
@@ -64,6 +66,12 @@ enum AfterEvent {
     Update,
     KeepReading,
     Close,
+}
+
+/// Docker's event stream, and what only its events show.
+struct Subscription {
+    lines: Events,
+    stopping: StoppingContainers,
 }
 
 /// The task that asks Docker.
@@ -141,9 +149,9 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
     ///
     /// Only the next `Join` opens the stream again. If Docker was stopped, a connection to its socket would
     /// make systemd start it.
-    async fn wait_for_event(&self, events: &mut Option<Events>) {
-        while let Some(lines) = events {
-            match self.read_event(lines).await {
+    async fn wait_for_event(&self, events: &mut Option<Subscription>) {
+        while let Some(subscription) = events {
+            match self.read_event(subscription).await {
                 Ok(AfterEvent::Update) => return,
                 Ok(AfterEvent::KeepReading) => {}
                 Ok(AfterEvent::Close) => *events = None,
@@ -156,10 +164,13 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         std::future::pending().await
     }
 
-    async fn read_event(&self, events: &mut Events) -> Result<AfterEvent> {
-        let Some(line) = events.next_line().await? else { return Ok(AfterEvent::Close) };
+    async fn read_event(&self, events: &mut Subscription) -> Result<AfterEvent> {
+        let Some(line) = events.lines.next_line().await? else { return Ok(AfterEvent::Close) };
         let action = match serde_json::from_str::<Event>(&line) {
-            Ok(event) => event.action,
+            Ok(event) => {
+                events.stopping.on_event(&event);
+                event.action
+            }
             Err(error) => {
                 tracing::debug!(%error, "cannot read an event of Docker");
                 EventAction::Other
@@ -175,7 +186,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
     /// Returns whether an event with this action can change a name, the health of a container, or a warning.
     fn needs_update_after(&self, action: EventAction) -> bool {
         match action {
-            EventAction::Start | EventAction::Rename | EventAction::HealthStatus => true,
+            EventAction::Start | EventAction::Rename | EventAction::Kill | EventAction::HealthStatus => true,
             EventAction::Die => {
                 CONTAINER_WARNINGS.into_iter().any(|kind| self.notes.has(kind))
                     || !self.identities.unattached.borrow().is_empty()
@@ -189,7 +200,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
     async fn update(
         &self,
         engine: &Path,
-        events: &mut Option<Events>,
+        events: &mut Option<Subscription>,
         observed: &mut ObservedContainers,
     ) -> Result<Naming> {
         let mut known = EndpointNames::read(&self.cni).await?;
@@ -215,7 +226,11 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
 
         let list = list.as_slice();
         self.record_published_ports(list).await;
-        self.report_to_dns(list);
+        let stopping = match events {
+            Some(events) => events.stopping.check(engine).await,
+            None => &BTreeSet::new(),
+        };
+        self.report_to_dns(list, stopping);
         let endpoint_ids = known.ids();
         self.notes.set(ProblemKind::MixedProjects, compose::mixed_projects_warning(list, &endpoint_ids));
 
@@ -242,9 +257,9 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
     }
 
     /// Reports the health of the listed containers to DNS.
-    fn report_to_dns(&self, list: &[ListedContainer]) {
+    fn report_to_dns(&self, list: &[ListedContainer], stopping: &BTreeSet<String>) {
         let Some(services) = &self.dns_services else { return };
-        services.set_health("Docker", health_reports(list));
+        services.set_health("Docker", health_reports(list, stopping));
     }
 
     /// Describes and names the endpoints of a listed container, and records their names in `known`.
@@ -331,9 +346,9 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
 
 /// Opens Docker's event stream. Without it, new containers still get their names, because each `Join` causes
 /// an update.
-async fn subscribe(engine: &Path) -> Option<Events> {
+async fn subscribe(engine: &Path) -> Option<Subscription> {
     match open_events(engine).await {
-        Ok(events) => Some(events),
+        Ok(lines) => Some(Subscription { lines, stopping: StoppingContainers::default() }),
         Err(error) => {
             tracing::debug!(error = format!("{error:#}"), "cannot subscribe to Docker's events");
             None

@@ -10,6 +10,7 @@
 //! A *description* is what a runtime has reported about a container. Only [`rules`] interprets it. In Kubernetes the tracker does
 //! not run: the client of the API server reports the workloads of this node's pods.
 
+pub mod abandoned;
 mod api;
 mod compose;
 pub mod detached;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 use weave_cni_server::descriptions::{AttachedContainer, Runtime};
 use weave_flow_log::End;
+use weave_os::changes::{ChangeFeed, ChangedKeys};
 use weave_proto::identity::{ContainerIdentity, IdentityTable};
 use weave_proto::local::cni::{AttachmentKey, HostPorts, PortMapping};
 use weave_proto::local::status::AllocationStatus;
@@ -30,6 +31,7 @@ pub struct Identities {
     is_in_kubernetes: bool,
     pub(super) table: watch::Sender<IdentityTable>,
     pub(super) local: watch::Sender<LocalContainers>,
+    local_changes: ChangeFeed<(AttachmentKey, IpAddr)>,
     /// The containers that have ended before podman has reported them, the oldest first. The flow log still
     /// needs their names.
     pub(super) departed: watch::Sender<Vec<LocalContainer>>,
@@ -78,6 +80,7 @@ impl Identities {
             is_in_kubernetes,
             table: watch::Sender::new(table),
             local: watch::Sender::default(),
+            local_changes: ChangeFeed::default(),
             departed: watch::Sender::default(),
             failing: watch::Sender::default(),
             confined: watch::Sender::default(),
@@ -101,6 +104,49 @@ impl Identities {
     /// Returns a watch of this node's containers. It is empty while [`IdentityTable::is_starting`] is true.
     pub fn local(&self) -> watch::Receiver<LocalContainers> {
         self.local.subscribe()
+    }
+
+    /// Returns a reader of the keys and addresses of this node's containers that change from now on.
+    pub(crate) fn local_changes(&self) -> ChangedKeys<(AttachmentKey, IpAddr)> {
+        self.local_changes.subscribe()
+    }
+
+    /// Replaces some containers of this node. `None` removes one. Returns whether their listing has changed.
+    pub(super) fn replace_local(&self, mut changes: Vec<(AttachmentKey, Option<LocalContainer>)>) -> bool {
+        changes.retain(|(key, new)| self.local.borrow().get(key) != new.as_ref());
+        if changes.is_empty() {
+            return false;
+        }
+        let mut has_other_identities = false;
+        let mut addresses = BTreeSet::new();
+        self.local.send_modify(|local| {
+            for (key, new) in changes {
+                let old = local.remove(&key);
+                let [before, after] = [&old, &new].map(|it| it.as_ref().and_then(LocalContainer::listed));
+                has_other_identities |= before != after;
+                for address in old.iter().chain(&new).map(|container| container.attached.port.address) {
+                    self.local_changes.mark(&(key.clone(), address));
+                    addresses.insert(address);
+                }
+                local.extend(new.map(|container| (key, container)));
+            }
+        });
+
+        // An address may have passed to another container, so its holder is looked up. In the table, `None` stands for
+        // a container whose identity is pending.
+        let mut entries = BTreeMap::new();
+        for LocalContainer { attached, identity, is_pending } in self.local.borrow().values() {
+            if addresses.contains(&attached.port.address) && (identity.is_ok() || *is_pending) {
+                entries.insert(attached.port.address, identity.clone().ok());
+            }
+        }
+        self.table.send_modify(|table| {
+            for address in &addresses {
+                table.local.remove(address);
+            }
+            table.local.extend(entries);
+        });
+        has_other_identities
     }
 
     pub(crate) fn departed(&self) -> watch::Receiver<Vec<LocalContainer>> {

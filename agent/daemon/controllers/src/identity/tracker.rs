@@ -1,25 +1,25 @@
 //! The task that keeps the identities up to date, and shares those of this node with all peers.
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::Result;
 use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
+use weave_cni_server::attachments::AttachmentFiles;
 use weave_cni_server::descriptions::{AttachedContainer, Runtime};
-use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_dns::NameRegistry;
-use weave_event_loop::EventLoopHandle;
+use weave_event_loop::{Allocations, EventLoopHandle};
 use weave_policy::ipv4;
+use weave_proto::identity::IdentityTable;
 use weave_proto::local::cni::{AttachmentKey, ContainerDescription};
 use weave_proto::networks::network_labels;
-use weave_proto::peer::labels::{MAX_CONTAINERS, MAX_EXTRA_ADDRESSES, NodeLabels};
+use weave_proto::peer::labels::{LabelledContainer, MAX_CONTAINERS, MAX_EXTRA_ADDRESSES, NodeLabels};
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::{NodeSnapshot, Router};
 
-use super::registry::{Identities, LocalContainers};
+use super::registry::Identities;
 use super::rules::{LocalContainer, Unidentified, merged_projects_warning};
 use super::updates::UpdateRequests;
 
@@ -37,9 +37,11 @@ type Deadlines = BTreeMap<AttachmentKey, Instant>;
 #[derive(Default)]
 struct LocalState {
     deadlines: Deadlines,
+    /// The container of each attachment that has a port: see [`AttachmentFiles::container_id`].
+    container_ids: BTreeMap<AttachmentKey, String>,
     /// When the first container that is pending stops being so.
     next_deadline: Option<Instant>,
-    /// The listing that the router has. `None` before the first update.
+    /// The listing that the router has, without its containers. `None` before the first update.
     listed: Option<NodeLabels>,
 }
 
@@ -51,9 +53,10 @@ enum Change {
 }
 
 /// Derives the identities of this node's containers, and merges them with those that the peers list.
-pub struct IdentityTracker<A, P> {
+pub struct IdentityTracker {
     pub identities: Identities,
-    pub cni: Arc<Cni<A, P>>,
+    pub allocations: Allocations,
+    pub attachments: AttachmentFiles,
     pub dns_names: Option<NameRegistry>,
     pub event_loop: EventLoopHandle,
     pub requests: UpdateRequests,
@@ -67,17 +70,24 @@ pub struct IdentityTracker<A, P> {
     pub notes: Notes,
 }
 
-impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
+impl IdentityTracker {
     /// Runs until the agent stops.
     pub async fn run(mut self) -> Result<()> {
         let mut failing = self.identities.failing.subscribe();
+        let mut table_changes = self.identities.table();
         let mut state = LocalState::default();
         let mut change = Change::Local;
+        let (changed_allocations, changed_files) = (self.allocations.changes(), self.attachments.changes());
+        let mut outdated: BTreeSet<_> = self.attachments.list().iter().map(|file| file.key.clone()).collect();
+        outdated
+            .extend(self.allocations.subscribe().borrow().iter().map(|allocation| allocation.key.clone()));
         loop {
             if change == Change::Local {
-                self.update_local(&mut state).await?;
+                outdated.extend(changed_allocations.take().into_iter().map(|(key, _)| key));
+                outdated.extend(changed_files.take());
+                self.update_local(std::mem::take(&mut outdated), &mut state).await?;
             }
-            self.publish_table().await?;
+            self.publish_table(&mut table_changes).await?;
             self.requests.confirm();
 
             // In a busy mesh, the last two branches are always ready, so a waiting container must come first.
@@ -95,24 +105,50 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
         }
     }
 
-    /// Derives the identities of this node's containers, and publishes them to the router and to the agent.
-    async fn update_local(&self, state: &mut LocalState) -> Result<()> {
-        let mut local = self.read_containers().await?;
-        state.next_deadline = self.mark_pending(&mut local, &mut state.deadlines);
+    /// Derives the identities of the `outdated` containers, and publishes them to the router and to the agent.
+    async fn update_local(
+        &self,
+        mut outdated: BTreeSet<AttachmentKey>,
+        state: &mut LocalState,
+    ) -> Result<()> {
+        outdated.extend(state.deadlines.keys().cloned());
+        // The attachments of one container share their networks, and with Docker their interface.
+        let mut ids = BTreeSet::new();
+        for key in &outdated {
+            let id = self.attachments.container_id(key);
+            ids.extend(state.container_ids.insert(key.clone(), id.clone()));
+            ids.insert(id);
+        }
+        let related = state.container_ids.iter().filter(|(_, id)| ids.contains(*id));
+        outdated.extend(related.map(|(key, _)| key.clone()));
 
-        let listing = self.listing(&local);
-        if state.listed.as_ref() != Some(&listing) {
-            self.event_loop.set_labels(listing.clone()).await?;
+        let mut current = self.read_containers(outdated);
+        state.next_deadline = self.mark_pending(current.values_mut().flatten(), &mut state.deadlines);
+        let current: Vec<_> = current.into_iter().collect();
+        for (key, _) in current.iter().filter(|(_, container)| container.is_none()) {
+            state.container_ids.remove(key);
+        }
+        self.note_departed(current.iter().filter(|(_, container)| container.is_none()).map(|(key, _)| key));
+        let has_other_identities = self.identities.replace_local(current);
+
+        let listing = self.listing();
+        if has_other_identities || state.listed.as_ref() != Some(&listing) {
+            let containers = self.listed_containers();
+            self.event_loop.set_labels(NodeLabels { containers, ..listing.clone() }).await?;
             state.listed = Some(listing);
         }
-        self.note_departed(&local);
-        replace_if_changed(&self.identities.local, local);
         Ok(())
     }
 
-    async fn read_containers(&self) -> Result<LocalContainers> {
-        let mut containers = LocalContainers::new();
-        for mut attached in self.cni.containers().await? {
+    /// Returns the container of each attachment. `None` for one that has no port.
+    fn read_containers(
+        &self,
+        keys: BTreeSet<AttachmentKey>,
+    ) -> BTreeMap<AttachmentKey, Option<LocalContainer>> {
+        let port = |key: &AttachmentKey| self.allocations.get(key).and_then(|allocation| allocation.port);
+        let ports = keys.iter().map(|key| (key.clone(), port(key))).collect();
+        let mut containers: BTreeMap<_, _> = keys.into_iter().map(|key| (key, None)).collect();
+        for mut attached in AttachedContainer::read(&self.attachments, ports) {
             if attached.description.is_none() {
                 attached.description = self.description_without_file(&attached);
             }
@@ -123,9 +159,9 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
             {
                 attached.networks.clone_from(&known.attached.networks);
             }
-            containers.insert(attached.key.clone(), LocalContainer::new(attached));
+            containers.insert(attached.key.clone(), Some(LocalContainer::new(attached)));
         }
-        Ok(containers)
+        containers
     }
 
     /// Returns what other sources know about a container whose description is not on the disk.
@@ -149,16 +185,10 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
     }
 
     /// Keeps the containers of podman that have ended before their description arrived.
-    fn note_departed(&self, local: &LocalContainers) {
-        let mut gone = Vec::new();
-        for (key, container) in self.identities.local.borrow().iter() {
-            if container.is_pending
-                && container.attached.runtime() == Runtime::Podman
-                && !local.contains_key(key)
-            {
-                gone.push(container.clone());
-            }
-        }
+    fn note_departed<'a>(&self, ended: impl Iterator<Item = &'a AttachmentKey>) {
+        let mut gone: Vec<_> =
+            ended.filter_map(|key| self.identities.local.borrow().get(key).cloned()).collect();
+        gone.retain(|container| container.is_pending && container.attached.runtime() == Runtime::Podman);
         if !gone.is_empty() {
             self.identities.departed.send_modify(|departed| {
                 departed.append(&mut gone);
@@ -169,11 +199,16 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
 
     /// Marks the containers whose descriptions are still expected. Returns when the first of them stops being
     /// pending.
-    fn mark_pending(&self, local: &mut LocalContainers, deadlines: &mut Deadlines) -> Option<Instant> {
+    fn mark_pending<'a>(
+        &self,
+        containers: impl Iterator<Item = &'a mut LocalContainer>,
+        deadlines: &mut Deadlines,
+    ) -> Option<Instant> {
         let now = Instant::now();
         let failing = self.identities.failing.borrow();
         let earlier = std::mem::take(deadlines);
-        for (key, container) in local {
+        for container in containers {
+            let key = &container.attached.key;
             if container.identity == Err(Unidentified::Unreported) {
                 let deadline = earlier.get(key).copied().unwrap_or(now + PENDING_TIMEOUT);
                 container.is_pending = now < deadline && !failing.contains(&container.attached.runtime());
@@ -183,43 +218,47 @@ impl<A: AddressAllocator, P: PortManager> IdentityTracker<A, P> {
         deadlines.values().copied().filter(|&deadline| now < deadline).min()
     }
 
-    /// Returns what this node lists for its peers.
-    fn listing(&self, local: &LocalContainers) -> NodeLabels {
-        let containers = local.values().filter_map(LocalContainer::listed);
+    fn listed_containers(&self) -> Vec<LabelledContainer> {
+        let local = self.identities.local.borrow();
+        local.values().filter_map(LocalContainer::listed).take(MAX_CONTAINERS).collect()
+    }
+
+    /// Returns what this node lists for its peers, except its containers.
+    fn listing(&self) -> NodeLabels {
         let snapshot = self.snapshots.borrow();
         let extra_addresses = snapshot.iter().flat_map(|snapshot| snapshot.extra_addresses.iter().copied());
         NodeLabels {
             policies: *self.policy_hash.borrow(),
-            containers: containers.take(MAX_CONTAINERS).collect(),
+            containers: Vec::new(),
             extra_addresses: extra_addresses.filter_map(ipv4).take(MAX_EXTRA_ADDRESSES).collect(),
             tcp_port: self.tcp_port,
         }
     }
 
-    async fn publish_table(&mut self) -> Result<()> {
+    /// Publishes the containers of the other nodes. Updates the warning if `changes` has any change of the table.
+    async fn publish_table(&mut self, changes: &mut watch::Receiver<IdentityTable>) -> Result<()> {
         self.label_changes.mark_unchanged();
         let mut table = self.event_loop.read(Router::remote_identities).await?;
         table.ipv6 = self.snapshots.borrow().as_ref().and_then(|snapshot| snapshot.ipv6);
-        for LocalContainer { attached, identity, is_pending } in self.identities.local.borrow().values() {
-            // In the table, `None` stands for a container whose identity is pending.
-            if identity.is_ok() || *is_pending {
-                table.local.insert(attached.port.address, identity.clone().ok());
-            }
+        for LocalContainer { attached, identity, .. } in self.identities.local.borrow().values() {
             if identity.is_err() {
                 table.unlabelled.insert(attached.port.address, network_labels(&attached.networks));
             }
         }
-        let containers = table.local.values().flatten().chain(table.remote().map(|(_, container)| container));
-        self.notes.set(ProblemKind::MergedProjects, merged_projects_warning(containers));
-        replace_if_changed(&self.identities.table, table);
+        self.identities.table.send_if_modified(|published| {
+            let local = std::mem::take(&mut published.local);
+            let has_changed = *published != table;
+            *published = table;
+            published.local = local;
+            has_changed
+        });
+
+        if changes.has_changed()? {
+            let table = changes.borrow_and_update();
+            let containers =
+                table.local.values().flatten().chain(table.remote().map(|(_, container)| container));
+            self.notes.set(ProblemKind::MergedProjects, merged_projects_warning(containers));
+        }
         Ok(())
     }
-}
-
-fn replace_if_changed<T: PartialEq>(sender: &watch::Sender<T>, new: T) {
-    sender.send_if_modified(|value| {
-        let has_changed = *value != new;
-        *value = new;
-        has_changed
-    });
 }

@@ -14,12 +14,11 @@ mod status;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
-use weave_cni_server::attachments::{external_ports, translations};
-use weave_event_loop::Input;
+use weave_cni_server::attachments::AttachmentFiles;
+use weave_event_loop::{Allocations, Input};
 use weave_flow_cache::FlowCache;
 use weave_kernel::names::Mac;
 use weave_node::net::NodeNetwork;
@@ -48,8 +47,6 @@ const COUNTERS_INTERVAL: Duration = Duration::from_secs(10);
 pub struct NodeConfig {
     pub name: PeerName,
     pub bridge_mac: Mac,
-    /// The directory with the attachments of pods that have addresses from other IPAM plugins.
-    pub data_dir: PathBuf,
     /// The operator's MTU. With `None`, it is derived from the underlay.
     pub mtu: Option<u32>,
     /// Whether the settings encrypt all paths. The MTU then leaves room for that even without a peer.
@@ -77,6 +74,8 @@ pub struct NodeHandles {
     pub presence: Presence,
     pub exposure: watch::Receiver<Exposure>,
     pub identities: Identities,
+    pub allocations: Allocations,
+    pub attachments: AttachmentFiles,
     pub snapshots: watch::Receiver<Option<NodeSnapshot>>,
     pub status: watch::Sender<NodeStatus>,
     /// Receives the reason if no pod can start.
@@ -208,28 +207,14 @@ impl NodeSync {
     }
 
     fn has_outdated_translations(&self) -> bool {
-        let snapshot = self.handles.snapshots.borrow().clone();
-        snapshot.and_then(|snapshot| self.read_translations(&snapshot)) != self.current_options.translations
+        self.read_translations() != self.current_options.translations
     }
 
-    /// Returns [`HostOptions::translations`]. It takes the containers from two sources: a snapshot can lack
-    /// the newest ones, and the identities are still empty at the start.
-    fn read_translations(&self, snapshot: &NodeSnapshot) -> Option<BTreeMap<IpAddr, IpAddr>> {
+    /// Returns [`HostOptions::translations`].
+    fn read_translations(&self) -> Option<BTreeMap<IpAddr, IpAddr>> {
         // Kubernetes has no translations.
-        let uses_translations = self.config.initial_options.translations.is_some();
-        if !uses_translations {
-            return None;
-        }
-        let mut pods = snapshot.pods.clone();
-        pods.extend(
-            self.handles
-                .identities
-                .local()
-                .borrow()
-                .values()
-                .map(|container| container.attached.port.clone()),
-        );
-        Some(translations(&self.config.data_dir, &pods))
+        self.config.initial_options.translations.as_ref()?;
+        Some(self.handles.attachments.translations(|key| self.handles.allocations.get(key)?.port))
     }
 
     fn build_spec(&self, snapshot: NodeSnapshot) -> NodeSpec {
@@ -243,14 +228,14 @@ impl NodeSync {
         let masqueraded_peers =
             underlay.iter().map(IpAddr::to_canonical).filter(is_in_no_masquerade).collect();
         let options = HostOptions {
-            translations: self.read_translations(&snapshot),
+            translations: self.read_translations(),
             tcp_listeners: snapshot.tcp_listeners,
             peer_extra_addresses: snapshot.peer_extra_addresses,
             masqueraded_peers,
             ..self.current_options.clone()
         };
         let mut pods = snapshot.pods;
-        pods.extend(external_ports(&self.config.data_dir));
+        pods.extend(self.handles.attachments.external_ports());
         NodeSpec {
             name: self.config.name,
             bridge_mac: self.config.bridge_mac,

@@ -105,14 +105,11 @@ impl Objects {
     /// Adds the pod for a container, and returns its name. If an earlier pod has the container's name, it is
     /// `NAME@ADDRESS`. The name of a container has no `@`, so no container can take the pod of another.
     pub(super) fn add_pod(&mut self, peer: PeerName, container: &LabelledContainer) -> ObjectName {
-        let LabelledContainer { address, namespace, name, .. } = container;
-        let mut unique = ObjectName::new(namespace, name);
-        if self.cluster.pods.contains_key(&unique) {
-            unique = ObjectName::new(namespace, &format!("{name}@{address}"));
-        }
+        let [plain, with_address] = pod_names(container);
+        let unique = if self.cluster.pods.contains_key(&plain) { with_address } else { plain };
         let pod = Pod {
             name: unique.name.clone(),
-            addresses: self.with_twin((*address).into()).into(),
+            addresses: self.with_twin(container.address.into()).into(),
             node: peer.to_string().into(),
             ..to_pod(container)
         };
@@ -130,4 +127,11 @@ impl Objects {
         }
         addresses
     }
+}
+
+/// Returns the two names that the pod of a container can have: see [`Objects::add_pod`].
+pub(super) fn pod_names(
+    LabelledContainer { address, namespace, name, .. }: &LabelledContainer,
+) -> [ObjectName; 2] {
+    [ObjectName::new(namespace, name), ObjectName::new(namespace, &format!("{name}@{address}"))]
 }

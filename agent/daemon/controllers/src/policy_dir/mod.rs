@@ -16,6 +16,7 @@
 //! each decide that for one cause.
 
 mod cluster;
+mod containers;
 mod content;
 mod folder;
 mod mesh;
@@ -44,15 +45,18 @@ use tokio::task::block_in_place;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_dns::ServiceRegistry;
 use weave_event_loop::{EventLoopHandle, MembersReceiver};
-use weave_node::policy::{PacketHold, PolicyHandle};
-use weave_policy::Compiler;
+use weave_node::policy::{PacketHold, PolicyHandle, RemovedContainers};
+use weave_os::changes::ChangedKeys;
+use weave_policy::{ClusterState, Compiler};
 use weave_proto::identity::IdentityTable;
+use weave_proto::local::cni::AttachmentKey;
 use weave_proto::{Nickname, PeerName};
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::{NodeSnapshot, Router};
 use weave_state_files::data_dir::DataFile;
 
 use self::cluster::Objects;
+use self::containers::KnownContainers;
 use self::content::FolderPolicies;
 pub use self::folder::{Folder, FolderContent};
 pub use self::mesh::MeshPolicies;
@@ -110,6 +114,28 @@ impl MeshSnapshot {
             host_names: node_names::read(router),
         }
     }
+}
+
+/// What one update of the engine leaves for the next.
+struct EngineState {
+    host_resolvers: watch::Receiver<BTreeSet<IpAddr>>,
+    changed_containers: ChangedKeys<(AttachmentKey, IpAddr)>,
+    /// What the engine has: the objects other than pods, and the containers.
+    sent: Option<(ClusterState, KnownContainers)>,
+    known_networks: KnownNetworks,
+    /// See [`networks::allowed_outside`].
+    allowed_outside: BTreeSet<IpAddr>,
+}
+
+struct EngineUpdate {
+    objects: Objects,
+    /// `None` if `objects` has all containers, and not only the changed ones.
+    removed: Option<RemovedContainers>,
+    /// The addresses whose networks are new to the other nodes.
+    newcomers: BTreeSet<IpAddr>,
+    /// How long their first packets wait.
+    delay: Duration,
+    has_snapshot: bool,
 }
 
 /// The two sources of policies.
@@ -191,7 +217,7 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
     async fn update_engine(
         mut self,
         mut policies: PolicySources,
-        mut host_resolvers: watch::Receiver<BTreeSet<IpAddr>>,
+        host_resolvers: watch::Receiver<BTreeSet<IpAddr>>,
         references: &ReferenceMonitor,
     ) -> Result<()> {
         // Rules without this node's containers would isolate them all.
@@ -200,8 +226,14 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         let mut local = self.identities.local();
         let hold = PacketHold::default();
         let mut held = BTreeSet::new();
-        let mut known_networks = KnownNetworks::default();
         let mut checked_hash = None;
+        let mut state = EngineState {
+            host_resolvers,
+            changed_containers: self.identities.local_changes(),
+            sent: None,
+            known_networks: KnownNetworks::default(),
+            allowed_outside: BTreeSet::new(),
+        };
         loop {
             let in_force = policies.current();
             self.publish_hash(in_force.as_ref());
@@ -209,49 +241,22 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
                 None if policies.folder.is_some() => self.engine.read(enforced_policies).await,
                 known => known,
             };
-            let snapshot = self.snapshots.borrow_and_update().clone();
             self.label_changes.mark_unchanged();
-            let MeshSnapshot { peers, identities, older_peers, host_names } =
-                self.event_loop.read(MeshSnapshot::read).await?;
-            let own = local.borrow_and_update().clone();
-            let containers = Containers { local: &own, remote: &identities, older_peers: &older_peers };
-            let is_separating = containers.need_separation();
-            if is_separating && snapshot.is_none() {
+            let mesh = self.event_loop.read(MeshSnapshot::read).await?;
+            let update = self.next_update(&mut state, &local.borrow_and_update(), mesh, in_force);
+            let Some(EngineUpdate { objects, removed, newcomers, delay, has_snapshot }) = update else {
                 // The rules of the last run stay until the pod CIDR and the nodes are known.
                 self.snapshots.changed().await?;
                 continue;
-            }
-            self.notes.set(ProblemKind::UnknownNetworks, containers.warning(is_separating));
-            let has_other_nodes = snapshot.as_ref().is_some_and(|snapshot| !snapshot.table.routes.is_empty());
-            let is_judged_elsewhere = !peers.is_empty() || (is_separating && has_other_nodes);
-            let delay = if is_judged_elsewhere { GOSSIP_DELAY } else { Duration::ZERO };
-
-            let mut objects = Objects::new(in_force.unwrap_or_default(), self.me, snapshot.as_ref());
-            if let Some(snapshot) = &snapshot {
-                objects.add_labelling_peers(&peers, snapshot);
-                objects.cluster.separation = is_separating.then(|| containers.separation(self.me, snapshot));
-            }
-            objects.name_nodes(host_names);
-            objects.cluster.resolvers.extend(host_resolvers.borrow_and_update().iter());
-            if self.expects_policies || is_separating {
-                add_containers(&mut objects, &own, &identities);
-            }
-            // Without policies and routes, no packet needs to wait for labels.
-            if objects.cluster.policies.is_empty() && !self.exits.has_routes() {
-                let unnamed = own.values().filter(|it| is_separating && it.is_pending && it.lacks_networks());
-                objects.pending =
-                    unnamed.flat_map(|it| objects.with_twin(it.attached.port.address)).collect();
-            }
-            let mut newcomers = known_networks.update(&own);
-            newcomers.retain(|_| is_separating && has_other_nodes);
-            let newcomers =
-                BTreeSet::from_iter(newcomers.into_iter().flat_map(|address| objects.with_twin(address)));
-            if let Some(dns) = &self.dns_services {
-                dns.set_allowed_outside(networks::allowed_outside(&objects.cluster, &self.me.to_string()));
-            }
+            };
 
             // The engine itself reports an error in the status.
-            let result = self.engine.set_containers(objects.cluster, objects.names).await;
+            let result = match removed {
+                Some(removed) => {
+                    self.engine.change_containers(objects.cluster.pods, objects.names, removed).await
+                }
+                None => self.engine.set_containers(objects.cluster, objects.names).await,
+            };
             // A packet that is released before its container's routes apply is dropped.
             if objects.pending != held
                 && let Err(error) = self.exits.update().await
@@ -265,7 +270,7 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
             }
             self.hold_packets(&hold, &objects.pending, delay);
             // Before the first snapshot, the nodes have no addresses, so references to them cannot be checked.
-            if snapshot.is_some() {
+            if has_snapshot {
                 let hash = *self.policy_hash.borrow();
                 if hash == checked_hash {
                     references.request_check();
@@ -284,11 +289,82 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
                 changed = local.changed() => changed?,
                 changed = self.snapshots.changed() => changed?,
                 changed = self.members.changed() => changed?,
-                changed = host_resolvers.changed() => changed?,
+                changed = state.host_resolvers.changed() => changed?,
                 changed = policies.changed() => changed?,
                 changed = self.label_changes.changed() => changed?,
             }
         }
+    }
+
+    /// Returns what the engine must get next, and informs DNS and the status. `None` while networks must be separated, and
+    /// the router has published no snapshot.
+    fn next_update(
+        &mut self,
+        state: &mut EngineState,
+        own: &LocalContainers,
+        mesh: MeshSnapshot,
+        in_force: Option<FolderPolicies>,
+    ) -> Option<EngineUpdate> {
+        let EngineState { host_resolvers, changed_containers, sent, known_networks, allowed_outside } = state;
+        let MeshSnapshot { peers, identities, older_peers, host_names } = mesh;
+        let snapshot = self.snapshots.borrow_and_update();
+        let containers = Containers { local: own, remote: &identities, older_peers: &older_peers };
+        let is_separating = containers.need_separation();
+        if is_separating && snapshot.is_none() {
+            return None;
+        }
+        self.notes.set(ProblemKind::UnknownNetworks, containers.warning(is_separating));
+        let has_other_nodes = snapshot.as_ref().is_some_and(|snapshot| !snapshot.table.routes.is_empty());
+        let is_judged_elsewhere = !peers.is_empty() || (is_separating && has_other_nodes);
+        let delay = if is_judged_elsewhere { GOSSIP_DELAY } else { Duration::ZERO };
+
+        let mut objects = Objects::new(in_force.unwrap_or_default(), self.me, snapshot.as_ref());
+        if let Some(snapshot) = &*snapshot {
+            objects.add_labelling_peers(&peers, snapshot);
+            objects.cluster.separation = is_separating.then(|| containers.separation(self.me, snapshot));
+        }
+        objects.name_nodes(host_names);
+        objects.cluster.resolvers.extend(host_resolvers.borrow_and_update().iter());
+
+        let changed: BTreeSet<_> = changed_containers.take().into_iter().map(|(key, _)| key).collect();
+        let mut newcomers =
+            if changed.is_empty() && sent.is_some() { Vec::new() } else { known_networks.update(own) };
+        newcomers.retain(|_| is_separating && has_other_nodes);
+        let newcomers =
+            BTreeSet::from_iter(newcomers.into_iter().flat_map(|address| objects.with_twin(address)));
+
+        let no_containers = LocalContainers::new();
+        let (with_pods, remote) = if self.expects_policies || is_separating {
+            (own, identities)
+        } else {
+            (&no_containers, IdentityTable::default())
+        };
+        let removed = match sent {
+            Some((others, known)) if *others == objects.cluster => {
+                Some(known.add_changed(&mut objects, with_pods, &changed, remote))
+            }
+            Some(_) | None => {
+                let others = objects.cluster.clone();
+                *sent = Some((others, KnownContainers::add_all(&mut objects, with_pods, remote)));
+                allowed_outside.clear();
+                None
+            }
+        };
+        // Without policies and routes, no packet needs to wait for labels.
+        if objects.cluster.policies.is_empty() && !self.exits.has_routes() {
+            let unnamed = own.values().filter(|it| is_separating && it.is_pending && it.lacks_networks());
+            objects.pending = unnamed.flat_map(|it| objects.with_twin(it.attached.port.address)).collect();
+        }
+        if let Some(dns) = &self.dns_services {
+            let ports = removed.iter().flat_map(|removed| &removed.ports);
+            for address in ports.flat_map(|port| objects.with_twin(port.address)) {
+                allowed_outside.remove(&address);
+            }
+            allowed_outside.extend(networks::allowed_outside(&objects.cluster, &self.me.to_string()));
+            dns.set_allowed_outside(allowed_outside.clone());
+        }
+
+        Some(EngineUpdate { objects, removed, newcomers, delay, has_snapshot: snapshot.is_some() })
     }
 
     /// Holds the packets from the `pending` addresses, and releases all others after `delay`.
@@ -317,14 +393,4 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
 fn enforced_policies(compiler: &Compiler) -> FolderPolicies {
     let cluster = compiler.cluster();
     FolderPolicies { policies: cluster.policies.clone(), namespaces: cluster.namespaces.clone() }
-}
-
-/// Adds the containers of this node and those of the other nodes.
-fn add_containers(objects: &mut Objects, local: &LocalContainers, identities: &IdentityTable) {
-    for container in local.values() {
-        objects.add_local(container);
-    }
-    for (peer, container) in identities.remote() {
-        objects.add_pod(peer, container);
-    }
 }

@@ -1,8 +1,6 @@
 //! Starts the tasks of the flow log.
 
-use tokio::sync::watch;
 use weave_controllers::flow_log::{FlowLogHandle, FlowLogger, LocalEnds, Namer};
-use weave_ipam::Allocation;
 use weave_node::policy::PolicyHandle;
 use weave_reporting::notes::ProblemKind;
 use weave_settings::Settings;
@@ -15,12 +13,7 @@ impl Wiring {
     /// Starts the flow log if it is on, and otherwise removes the saved one.
     ///
     /// The log asks `policies` why a connection was denied.
-    pub(super) fn spawn_flow_log(
-        &mut self,
-        settings: &Settings,
-        allocations: watch::Receiver<Vec<Allocation>>,
-        policies: &PolicyHandle,
-    ) -> FlowLogHandle {
+    pub(super) fn spawn_flow_log(&mut self, settings: &Settings, policies: &PolicyHandle) -> FlowLogHandle {
         if !settings.node.flow_log {
             self.remove_flow_log();
             return FlowLogHandle::default();
@@ -30,10 +23,10 @@ impl Wiring {
         let node_name = self.status.borrow().nickname.to_string();
         let local = LocalEnds::new(
             node_name,
-            allocations,
+            &self.allocations,
             self.dns_names.clone(),
             self.identities.clone(),
-            data_dir.clone(),
+            self.attachments.clone(),
         )
         .with_merged_replicas(settings.network.policy_dir.is_some());
 
@@ -41,7 +34,7 @@ impl Wiring {
         let logger = FlowLogger::new(&data_dir, namer, self.snapshots.clone(), self.notes.clone());
         let handle = FlowLogHandle::new(&logger, local.clone());
 
-        self.spawn_endless("the holders of addresses", EarlyEnd::EventLoopGone, local.follow());
+        self.spawn_endless("the holders of addresses", EarlyEnd::Unexpected, local.follow());
         // At shutdown, the task saves the log.
         self.spawn_with_cleanup("the flow log", EarlyEnd::Unexpected, logger.run(self.shutdown.clone()));
         handle

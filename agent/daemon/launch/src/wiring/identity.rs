@@ -10,7 +10,9 @@ use weave_cni_server::Cni;
 use weave_controllers::attachment::adapters::{AllocatorAdapter, NodeAdapter};
 use weave_controllers::identity::docker::{DockerNetworks, DockerWatch};
 use weave_controllers::identity::podman::PodmanWatch;
-use weave_controllers::identity::{Identities, IdentityTracker, UpdateRequests, detached, keep_listings};
+use weave_controllers::identity::{
+    Identities, IdentityTracker, UpdateRequests, abandoned, detached, keep_listings,
+};
 use weave_dns::{NameRegistry, ServiceRegistry};
 use weave_proto::local::status::AllocationStatus;
 use weave_proto::peer::labels::NodeLabels;
@@ -61,13 +63,13 @@ impl Wiring {
     /// Starts the tasks that derive, share and save the identities.
     pub(super) fn spawn_identities(
         &mut self,
-        cni: Arc<Cni<AllocatorAdapter, NodeAdapter>>,
         requests: UpdateRequests,
         policy_hash: watch::Receiver<Option<u64>>,
     ) {
         let tracker = IdentityTracker {
             identities: self.identities.clone(),
-            cni,
+            allocations: self.allocations.clone(),
+            attachments: self.attachments.clone(),
             dns_names: self.dns_names.clone(),
             event_loop: self.event_loop.clone(),
             requests,
@@ -131,6 +133,8 @@ impl Wiring {
             notes: self.notes.clone(),
         };
         let docker_api = settings.dns.docker_api.0.clone();
+        let search = abandoned::watch(docker_api.clone(), self.notes.clone());
+        self.spawn_endless("the search for abandoned containers", EarlyEnd::Unexpected, search);
         let search =
             detached::watch(self.identities.clone(), docker_api, podman.socket.clone(), self.notes.clone());
         self.spawn("the search for detached containers", search);

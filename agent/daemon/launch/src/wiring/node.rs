@@ -97,7 +97,6 @@ impl Wiring {
         let config = NodeConfig {
             name: parts.name,
             bridge_mac: own::bridge_mac(settings.names)?,
-            data_dir: settings.paths.data_dir.clone(),
             mtu: settings.network.mtu.0.map(|mtu| u32::from(mtu.get())),
             encrypts: derived::always_carries_packets(settings),
             has_tun: parts.has_tun,
@@ -108,6 +107,8 @@ impl Wiring {
         };
         let handles = NodeHandles {
             node: self.node.clone(),
+            allocations: self.allocations.clone(),
+            attachments: self.attachments.clone(),
             flow_cache,
             flow_log: traffic.flow_log.clone(),
             policies: traffic.policies.clone(),

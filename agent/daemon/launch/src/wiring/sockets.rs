@@ -127,7 +127,7 @@ impl Wiring {
         let policy_updates = settings.has_container_policies().then_some(policy_updates);
         self.spawn_list_follower(follower, mesh_policies, policy_updates);
 
-        self.spawn_identities(Arc::clone(&cni), identity_requests, policy_hash.clone());
+        self.spawn_identities(identity_requests, policy_hash.clone());
         self.spawn_runtimes(settings, &cni, policy_hash, dns_services)?;
         self.spawn_cni_socket(cni)
     }
@@ -170,7 +170,8 @@ impl Wiring {
 
     /// Creates the handler that attaches and detaches containers.
     fn new_cni(&self, node: NodeAdapter) -> Arc<Cni<AllocatorAdapter, NodeAdapter>> {
-        let cni = Cni::new(self.allocator_adapter(), node, self.paths.clone());
+        let cni =
+            Cni::new(self.allocator_adapter(), node, self.paths.clone()).with_files(self.attachments.clone());
         Arc::new(cni.with_names(self.dns_names.clone()).with_notes(self.notes.clone()))
     }
 

@@ -1,12 +1,17 @@
 //! Reads and writes the files of attachments: one JSON document each, in a directory of their own.
 //!
-//! Listing them also updates the warning about unreadable files in the status.
+//! Only the agent writes them, so it reads them once, and keeps them in memory. While a file or the directory is
+//! unreadable, the status warns, and each listing reads them again.
 
+use std::collections::BTreeMap;
 use std::fs::DirBuilder;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use weave_os::changes::{ChangeFeed, ChangedKeys};
+use weave_os::sync::lock;
 use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode, PendingDel};
 use weave_reporting::notes::{Notes, ProblemKind};
 
@@ -43,28 +48,56 @@ impl From<FileError> for CniError {
     }
 }
 
-/// The directory with the files of attachments.
+/// The attachments by their keys.
+pub(super) type Attachments = BTreeMap<AttachmentKey, Arc<Attachment>>;
+
+/// The directory with the files of attachments. Its clones share what they have read and written.
 #[derive(Debug, Clone)]
 pub struct AttachmentFiles {
     dir: PathBuf,
     notes: Notes,
+    memory: Arc<Mutex<Memory>>,
+    changes: ChangeFeed<AttachmentKey>,
+}
+
+#[derive(Debug, Default)]
+struct Memory {
+    attachments: Attachments,
+    /// Whether the directory was read at all.
+    is_read: bool,
+    /// Whether the last reading has had no error.
+    is_complete: bool,
 }
 
 impl AttachmentFiles {
     /// Locates the files below `data_dir`, without accessing the disk.
     pub fn new(data_dir: &Path) -> Self {
-        Self { dir: data_dir.join(DIRECTORY), notes: Notes::default() }
+        Self {
+            dir: data_dir.join(DIRECTORY),
+            notes: Notes::default(),
+            memory: Arc::default(),
+            changes: ChangeFeed::default(),
+        }
     }
 
     /// Makes the status warn while the directory, or a file in it, cannot be read.
-    pub(crate) fn reporting_to(self, notes: &Notes) -> Self {
+    #[must_use]
+    pub fn reporting_to(self, notes: &Notes) -> Self {
         Self { notes: notes.clone(), ..self }
+    }
+
+    /// Returns a reader of the keys whose attachments change from now on.
+    pub fn changes(&self) -> ChangedKeys<AttachmentKey> {
+        self.changes.subscribe()
     }
 
     /// Writes an attachment. It is on the disk when the method returns, unless it is only a description: no
     /// container survives a power failure.
     pub fn put(&self, attachment: &Attachment) -> Result<(), FileError> {
-        self.write(attachment).map_err(|error| FileError::Write { key: attachment.key.clone(), error })
+        self.write(attachment).map_err(|error| FileError::Write { key: attachment.key.clone(), error })?;
+        self.memory().attachments.insert(attachment.key.clone(), Arc::new(attachment.clone()));
+        self.changes.mark(&attachment.key);
+        Ok(())
     }
 
     fn write(&self, attachment: &Attachment) -> io::Result<()> {
@@ -81,27 +114,32 @@ impl AttachmentFiles {
 
     /// Returns an attachment, or `None` if it has no file.
     ///
-    /// An unreadable file is logged and counts as missing. It must not block DEL, which can find the veth
+    /// An unreadable file counts as missing. It must not block DEL, which can find the veth
     /// pair without it.
     pub(crate) fn get(&self, key: &AttachmentKey) -> Option<Attachment> {
-        match read(&self.path(key)) {
-            Ok(found) => found.filter(|attachment| attachment.key == *key),
-            Err(error) => {
-                tracing::warn!("{error}");
-                None
-            }
-        }
+        self.inspect(|all| all.get(key).map(|attachment| Attachment::clone(attachment)))
+    }
+
+    /// Calls `read` with the attachments that have a readable file. Copies none.
+    pub(super) fn inspect<T>(&self, read: impl FnOnce(&Attachments) -> T) -> T {
+        read(&self.memory().attachments)
     }
 
     /// Removes the file of an attachment, if there is one.
     pub(crate) fn remove(&self, key: &AttachmentKey) -> Result<(), FileError> {
         let removed = weave_files::remove(&self.path(key));
-        removed.map_err(|error| FileError::Remove { key: key.clone(), error })
+        removed.map_err(|error| FileError::Remove { key: key.clone(), error })?;
+        let mut memory = self.memory();
+        memory.attachments.remove(key);
+        self.changes.mark(key);
+        // This may have been the unreadable file. The status shows an error.
+        drop(self.complete(&mut memory));
+        Ok(())
     }
 
     /// Like [`Self::try_list`], but returns no attachments after an error, which becomes a warning. This is
     /// for work that also concerns the pods in the store: they need no file, and must keep their network.
-    pub fn list(&self) -> Vec<Attachment> {
+    pub fn list(&self) -> Vec<Arc<Attachment>> {
         self.try_list().unwrap_or_default()
     }
 
@@ -109,11 +147,35 @@ impl AttachmentFiles {
     ///
     /// # Errors
     /// Returns an error if the directory exists and cannot be read.
-    pub(crate) fn try_list(&self) -> Result<Vec<Attachment>, FileError> {
+    pub(crate) fn try_list(&self) -> Result<Vec<Arc<Attachment>>, FileError> {
+        let mut memory = lock(&self.memory);
+        self.complete(&mut memory)?;
+        Ok(memory.attachments.values().cloned().collect())
+    }
+
+    /// Returns the memory. The first call reads the files.
+    fn memory(&self) -> MutexGuard<'_, Memory> {
+        let mut memory = lock(&self.memory);
+        if !memory.is_read {
+            // The status shows an error.
+            drop(self.complete(&mut memory));
+        }
+        memory
+    }
+
+    /// Reads the files, unless the memory has them all.
+    fn complete(&self, memory: &mut Memory) -> Result<(), FileError> {
+        if memory.is_complete {
+            return Ok(());
+        }
+        memory.is_read = true;
         match self.read_directory() {
             Ok(Contents { attachments, unreadable }) => {
                 self.notes.set(ProblemKind::UnreadAttachments, unread_warning(&unreadable));
-                Ok(attachments)
+                memory.is_complete = unreadable.is_empty();
+                let earlier = std::mem::replace(&mut memory.attachments, attachments);
+                earlier.keys().chain(memory.attachments.keys()).for_each(|key| self.changes.mark(key));
+                Ok(())
             }
             Err(error) => {
                 let warning = format!(
@@ -136,7 +198,9 @@ impl AttachmentFiles {
         let mut contents = Contents::default();
         for path in paths {
             match read(&path) {
-                Ok(Some(attachment)) => contents.attachments.push(attachment),
+                Ok(Some(attachment)) => {
+                    _ = contents.attachments.insert(attachment.key.clone(), Arc::new(attachment))
+                }
                 Ok(None) => {}
                 Err(error) => contents.unreadable.push(error),
             }
@@ -153,7 +217,7 @@ impl AttachmentFiles {
 /// What the directory has.
 #[derive(Default)]
 struct Contents {
-    attachments: Vec<Attachment>,
+    attachments: Attachments,
     /// The error of each file that cannot be read.
     unreadable: Vec<FileError>,
 }
@@ -224,6 +288,31 @@ mod tests {
         std::fs::remove_file(&damaged).unwrap();
         assert!(files.try_list().unwrap().is_empty());
         assert!(!notes.has(ProblemKind::UnreadAttachments));
+    }
+
+    #[test]
+    fn files_are_read_once_and_changes_are_marked() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let attachment = |container: &str| {
+            let key = AttachmentKey { container: container.to_owned(), interface: "eth0".to_owned() };
+            let begun = weave_proto::local::cni::BootTime { boot: "b".to_owned(), nanoseconds: 1 };
+            Attachment::new(key, begun, crate::attachments::AttachmentKind::DescriptionOnly)
+        };
+        let [old, new] = ["old", "new"].map(attachment);
+        AttachmentFiles::new(data_dir.path()).put(&old).unwrap();
+
+        let files = AttachmentFiles::new(data_dir.path());
+        assert_eq!(files.list().len(), 1);
+        let changes = files.changes();
+        std::fs::write(files.path(&old.key), "{").unwrap();
+        files.put(&new).unwrap();
+        assert_eq!(files.list().len(), 2, "the damaged file is not read again");
+        assert_eq!(changes.take(), [new.key.clone()].into());
+
+        files.remove(&old.key).unwrap();
+        assert!(files.get(&old.key).is_none());
+        assert_eq!(changes.take(), [old.key].into());
+        assert_eq!(AttachmentFiles::new(data_dir.path()).list()[0].key, new.key);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Stores the names and labels of Docker's containers, which Docker reports only after their start.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weave_dns::HOST_NAME_SUFFIX;
@@ -48,12 +48,15 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Returns an error if the agent is stopping.
     pub async fn endpoint_names(&self) -> Result<BTreeMap<String, Option<String>>, CniError> {
         let mut names = BTreeMap::new();
-        for Allocation { key, port, .. } in self.addresses.list().await? {
+        let allocations = self.addresses.list().await?;
+        let files = self.list_attachments().await;
+        let described: BTreeSet<_> =
+            files.iter().filter(|file| file.description.is_some()).map(|file| &file.key).collect();
+        for Allocation { key, port, .. } in allocations {
             if let Some(port) = port
                 && is_endpoint(&key)
             {
-                let is_described =
-                    self.read_attachment(&key).await.is_some_and(|file| file.description.is_some());
+                let is_described = described.contains(&key);
                 let name = if is_described { container_name(&port) } else { None };
                 let id = endpoint_id(&key, &port).unwrap_or(LOST_ID);
                 names.insert(id.to_owned(), name.map(ToOwned::to_owned));

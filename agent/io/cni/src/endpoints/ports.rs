@@ -1,5 +1,6 @@
 //! Publishes the ports of Docker's containers as host ports, and keeps them reserved.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::sleep;
@@ -40,7 +41,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let endpoint = self.lock_endpoint_by_id(id).await?.ok_or_else(unknown)?;
         let mut reservations = self.reservations.lock().await;
         let all = self.try_list_attachments().await?;
-        let own = all.iter().find(|file| file.key == endpoint.key).ok_or_else(unknown)?;
+        let own = all.iter().map(Arc::as_ref).find(|file| file.key == endpoint.key).ok_or_else(unknown)?;
         let interface = own.shared_interface(&all).unwrap_or(own);
         if users_of(interface, &all).any(|file| file.host_ports.is_some()) {
             return Ok(Ok(()));
@@ -105,7 +106,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 self.blocking(move || (reservation.complete(&ports), reservation)).await;
             let completed = completed.map_err(|error| format!("{} {error}", holder_name(&file)));
             outcome = outcome.and(completed);
-            reservations.insert(file.key, reservation);
+            reservations.insert(file.key.clone(), reservation);
         }
         outcome
     }
@@ -117,11 +118,14 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 }
 
 /// Returns an endpoint, and those that share its interface.
-fn users_of<'a>(endpoint: &'a Attachment, all: &'a [Attachment]) -> impl Iterator<Item = &'a Attachment> {
-    all.iter().filter(|file| file.key == endpoint.key || file.shares_interface_of(endpoint))
+fn users_of<'a>(
+    endpoint: &'a Attachment,
+    all: &'a [Arc<Attachment>],
+) -> impl Iterator<Item = &'a Attachment> {
+    all.iter().map(Arc::as_ref).filter(|file| file.key == endpoint.key || file.shares_interface_of(endpoint))
 }
 
-fn mapped_ports(all: &[Attachment]) -> MappedPorts {
+fn mapped_ports(all: &[Arc<Attachment>]) -> MappedPorts {
     let mut mapped = MappedPorts::default();
     for file in all {
         for mapping in file.host_ports.iter().flat_map(|ports| &ports.mappings) {

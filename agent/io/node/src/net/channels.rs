@@ -100,6 +100,8 @@ pub struct NodeHealth {
     pub repairs: u64,
     /// When the agent last found that another program had deleted all its nftables tables.
     pub tables_lost_at: Option<std::time::Instant>,
+    /// How often the objects of all pods were read and compared.
+    pub passes: u64,
     /// How often all objects were read and compared, including those of peers.
     pub complete_passes: u64,
     /// Warnings about other programs' firewalls, each with its remedy.

@@ -102,11 +102,11 @@ impl ObservedState {
         self.kernel_has_ipv6 || key.family() == IpFamily::V4
     }
 
-    /// Returns whether the bridge has no room for another port.
-    pub(super) fn is_bridge_full(&self, names: &Names) -> bool {
-        let Some(bridge) = self.devices.get(names.bridge) else { return false };
-        self.devices.values().filter(|device| device.master == Some(bridge.index)).count()
-            >= weave_kernel::names::MAX_PORTS
+    /// Returns the names of the bridge's ports.
+    pub(super) fn bridge_ports(&self, names: &Names) -> Vec<&str> {
+        let Some(bridge) = self.devices.get(names.bridge) else { return Vec::new() };
+        let ports = self.devices.iter().filter(|(_, device)| device.master == Some(bridge.index));
+        ports.map(|(name, _)| name.as_str()).collect()
     }
 
     /// Adds the desired routes, neighbours and forwarding entries of tunnel devices, as if they had been

@@ -5,6 +5,7 @@
 //! until a spec lists it, and a detached pod stays away until a spec no longer lists it.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -54,6 +55,28 @@ impl Pods {
         // A pod that was detached before is gone already, although a spec may still list it.
         let listed = if was_detached { None } else { self.listed.get(port).cloned() };
         self.attached.remove(port).or(listed)
+    }
+
+    /// Returns the present pod with this host interface.
+    pub(crate) fn get(&self, port: &str) -> Option<&PodPort> {
+        self.attached
+            .get(port)
+            .or_else(|| self.listed.get(port).filter(|_| !self.detached.contains_key(port)))
+    }
+
+    /// Returns the present pod with this address. Of several, that is the last of [`Self::current`].
+    pub(crate) fn at(&self, address: IpAddr) -> Option<&PodPort> {
+        let candidates =
+            self.listed.values().chain(self.attached.values()).filter(|pod| pod.address == address);
+        candidates
+            .filter(|pod| self.get(&pod.host_interface) == Some(*pod))
+            .max_by_key(|pod| &pod.host_interface)
+    }
+
+    /// Returns the number of present pods, or a little more while specs and requests disagree.
+    pub(crate) fn max_count(&self) -> usize {
+        let detached = self.detached.keys().filter(|port| self.listed.contains_key(*port)).count();
+        self.listed.len() - detached + self.attached.len()
     }
 
     /// Returns the pods that the node has now.

@@ -24,6 +24,10 @@ const INDEX_AT: usize = 4;
 /// Where `ndm_state` is in `struct ndmsg`.
 const NEIGHBOUR_STATE: Range<usize> = 8..10;
 
+/// The attribute with the cause of a notification about a device, and its value for changed offloads (linux/if_link.h).
+const IFLA_EVENT: u16 = 44;
+const IFLA_EVENT_FEATURES: u32 = 2;
+
 /// Returns the value of an attribute of a route or a neighbour.
 pub(super) fn attribute(payload: &[u8], wanted: u16) -> Option<&[u8]> {
     weave_kernel::attribute(payload.get(HEADER_LEN..)?, wanted)
@@ -74,6 +78,12 @@ pub(super) fn device_name(payload: &[u8]) -> Option<&str> {
 /// Returns whether the device is a port of a bridge or a bond.
 pub(super) fn has_master(payload: &[u8]) -> bool {
     payload.get(DEVICE_HEADER_LEN..).and_then(|list| weave_kernel::attribute(list, IFLA_MASTER)).is_some()
+}
+
+/// Returns whether a notification only reports that the offloads of a device have changed.
+pub(super) fn is_about_features(payload: &[u8]) -> bool {
+    let event = payload.get(DEVICE_HEADER_LEN..).and_then(|list| weave_kernel::attribute(list, IFLA_EVENT));
+    event.and_then(|value| read_u32(value, 0)) == Some(IFLA_EVENT_FEATURES)
 }
 
 pub(super) fn device_mtu(payload: &[u8]) -> Option<u32> {

@@ -10,7 +10,8 @@
 //! | a spec with other peers or ranges | only their own changes, and a pass if one fails ([`specs`]) |
 //! | a spec with other pods or settings | a pass |
 //! | a request to attach or detach pods | only their own changes, and a pass if one fails ([`requests`]) |
-//! | the kernel reports a change of devices, addresses, routes or neighbours ([`RouteWatch`]) | a pass |
+//! | the kernel reports a change of a pod's port | a pass unless an attach or a detach explains it ([`ports`]) |
+//! | the kernel reports another change of devices, addresses, routes or neighbours ([`RouteWatch`]) | a pass |
 //! | the kernel reports a change of the agent's nftables tables ([`FirewallWatch`]) | a pass if they differ |
 //! | reports were lost, because the socket has overflowed | the same as after a report |
 //! | the number of nftables transactions has changed | a listing of other programs' chains |
@@ -53,7 +54,7 @@ use super::state::DesiredState;
 use super::step::Step;
 use super::sysctl::Sysctls;
 use super::transit::Transit;
-use super::watch::{FirewallWatch, ForeignRuleWatch, RouteWatch, WatchFilter};
+use super::watch::{Changed, FirewallWatch, ForeignRuleWatch, RouteWatch, WatchFilter};
 use super::{desired, excerpt};
 use crate::firewall::{self, dynamic_sets};
 use crate::spec::NodeSpec;
@@ -62,6 +63,7 @@ mod attach;
 mod health;
 mod known;
 mod pass;
+mod ports;
 mod requests;
 mod schedule;
 mod specs;
@@ -122,6 +124,8 @@ struct Reconciler {
     pods: Pods,
     /// Whether a spec has added pods since the last pass.
     has_new_pods: bool,
+    /// How many ports of the bridge belonged to no pod at the last observation.
+    other_ports: usize,
     macs: ChosenMacs,
     known: KnownState,
     /// Addresses of pods that are gone, and removed extra addresses. Their connections are still to be
@@ -145,7 +149,7 @@ enum CheckOutcome {
 enum Event {
     NewSpec,
     Requests(Vec<Request>),
-    RoutesChanged(Scope),
+    RoutesChanged(Changed),
     FirewallChanged,
     CheckDue,
     /// All handles are dropped.
@@ -172,6 +176,7 @@ impl Reconciler {
             spec: None,
             pods: Pods::default(),
             has_new_pods: false,
+            other_ports: 0,
             macs: ChosenMacs::default(),
             known: KnownState::default(),
             released_addresses: BTreeSet::new(),
@@ -187,8 +192,8 @@ impl Reconciler {
             match self.next_event().await {
                 Event::NewSpec => self.on_new_spec(),
                 Event::Requests(requests) => self.handle_requests(requests),
-                Event::RoutesChanged(scope) => {
-                    self.on_route_change(scope);
+                Event::RoutesChanged(changed) => {
+                    self.on_route_change(changed);
                     self.follow_forwarding_switch();
                 }
                 Event::FirewallChanged => self.on_firewall_change(),
@@ -203,6 +208,10 @@ impl Reconciler {
     }
 
     fn run_due_work(&mut self) {
+        let now = Instant::now();
+        if self.route_watch.ports.due().is_some_and(|due| due <= now) && self.do_ports_need_pass(now) {
+            self.reconcile();
+        }
         if self.schedule.next_check() <= Instant::now() {
             // `next_event` prefers requests, so it reads no notifications while requests keep coming.
             self.read_notifications(&[]);
@@ -228,17 +237,19 @@ impl Reconciler {
     async fn next_event(&mut self) -> Event {
         let has_spec = self.spec.is_some();
         let next_check = self.schedule.next_check().min(self.schedule.next_mac_check());
+        let next_check = self.route_watch.ports.due().map_or(next_check, |due| due.min(next_check));
         tokio::select! {
             biased;
             changed = self.channels.spec.changed() => changed.map_or(Event::End, |()| Event::NewSpec),
             requests = receive(&mut self.channels.requests) => requests.map_or(Event::End, Event::Requests),
             () = tokio::time::sleep_until(next_check), if has_spec => Event::CheckDue,
-            scope = self.route_watch.changed(&self.watch_filter), if has_spec => Event::RoutesChanged(scope),
+            changed = self.route_watch.changed(&self.watch_filter), if has_spec => Event::RoutesChanged(changed),
             () = self.firewall_watch.changed(), if has_spec => Event::FirewallChanged,
         }
     }
 
-    fn on_route_change(&mut self, scope: Scope) {
+    fn on_route_change(&mut self, changed: Changed) {
+        let Changed::Objects(scope) = changed else { return };
         if scope == Scope::Complete {
             self.known.forget_routes();
         }
@@ -262,8 +273,8 @@ impl Reconciler {
 
     /// Handles the queued notifications, except those that the `executed` steps have caused.
     fn read_notifications(&mut self, executed: &[Step]) {
-        if let Some(scope) = self.route_watch.drain(&self.watch_filter, executed) {
-            self.on_route_change(scope);
+        if let Some(changed) = self.route_watch.drain(&self.watch_filter, executed) {
+            self.on_route_change(changed);
         }
         let are_tables_changed = self.firewall_watch.drain();
         if are_tables_changed {

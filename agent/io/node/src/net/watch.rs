@@ -11,6 +11,7 @@
 
 mod firewall;
 mod groups;
+mod ports;
 mod routes;
 mod subscription;
 mod underlay;
@@ -18,7 +19,8 @@ mod underlay;
 pub(crate) use self::firewall::FirewallWatch;
 pub(super) use self::firewall::ForeignRuleWatch;
 pub(crate) use self::groups::GroupWatch;
-pub(super) use self::routes::{RouteWatch, WatchFilter};
+pub(super) use self::ports::{ChangedDevice, PortEvents};
+pub(super) use self::routes::{Changed, RouteWatch, WatchFilter};
 pub use self::underlay::UnderlayWatch;
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Names the containers of a node without Kubernetes, whose ports do not say to which pod they belong.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use weave_policy::ObjectName;
 use weave_proto::local::cni::PodPort;
@@ -9,6 +9,15 @@ use weave_proto::local::cni::PodPort;
 /// interface alone is not enough, because a later container can have the same.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ContainerNames(BTreeMap<PortKey, ObjectName>);
+
+/// What ends with a change of containers, unless the same change adds it again.
+#[derive(Debug, Default)]
+pub struct RemovedContainers {
+    /// The names of pods.
+    pub pods: BTreeSet<ObjectName>,
+    /// The ports that lose their pods.
+    pub ports: Vec<PodPort>,
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct PortKey {
@@ -20,6 +29,17 @@ impl ContainerNames {
     /// Sets the pod of a port.
     pub fn insert(&mut self, port: &PodPort, pod: ObjectName) {
         self.0.insert(key(port), pod);
+    }
+
+    /// Removes the pods of the `removed` ports, and sets those of `added`. Returns the host interfaces of both.
+    pub(super) fn change(&mut self, removed: &[PodPort], added: Self) -> BTreeSet<String> {
+        let mut changed: BTreeSet<_> = added.0.keys().map(|key| key.host_interface.clone()).collect();
+        for port in removed {
+            self.0.remove(&key(port));
+            changed.insert(port.host_interface.clone());
+        }
+        self.0.extend(added.0);
+        changed
     }
 
     /// Returns the pod of a port. If there is none yet, returns a name without a namespace, which the rules

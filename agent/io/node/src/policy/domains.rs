@@ -19,7 +19,7 @@ mod warnings;
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -111,6 +111,11 @@ impl Domains {
     pub(super) fn set_pods(&self, pods: &[PodPort]) {
         let devices = pods.iter().filter_map(|pod| Some((ipv4(pod.address)?, pod.host_interface.clone())));
         lock(&self.shared.resolutions).set_pods(&devices.collect());
+    }
+
+    /// Sets the port of the pod with this address. `None` if there is no such pod.
+    pub(super) fn set_pod(&self, address: Ipv4Addr, port: Option<&str>) {
+        lock(&self.shared.resolutions).set_pod(address, port);
     }
 
     /// Returns whether to call [`Self::expire`]: its interval has passed, or a pod has too many resolutions.

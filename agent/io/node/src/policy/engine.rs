@@ -265,8 +265,23 @@ impl PolicyEngine {
                 self.startup.on_attach(Instant::now());
             }
             Request::Detach(host_interface) => {
-                self.pods.detach(&host_interface, Instant::now());
-                self.update_attached();
+                if let Some(pod) = self.pods.detach(&host_interface, Instant::now()) {
+                    self.update_attached_at(pod.address);
+                }
+            }
+            Request::ChangedContainers { pods, names, removed, reply } => {
+                for name in removed.pods.into_iter().filter(|name| !pods.contains_key(name)) {
+                    self.update(Change::Pods(Update::One(name, None)));
+                }
+                for (name, pod) in pods {
+                    self.update(Change::Pods(Update::One(name, Some(pod))));
+                }
+                for port in self.container_names.get_or_insert_default().change(&removed.ports, names) {
+                    if let Some(pod) = self.pods.get(&port) {
+                        self.update_attached_at(pod.address);
+                    }
+                }
+                self.waiting.push(reply);
             }
             Request::Containers { cluster, names, reply } => {
                 self.container_names = Some(names);

@@ -15,7 +15,7 @@ mod saved;
 pub mod table;
 mod warnings;
 
-pub use containers::ContainerNames;
+pub use containers::{ContainerNames, RemovedContainers};
 pub use denials::denied_by;
 pub use domains::DomainOptions;
 pub use engine::{EnforceError, Inputs, PolicyEngine, PolicyHandle};

@@ -336,6 +336,8 @@ kinds! {
         LostContainers: LostContainers,
         /// Running containers of Docker or podman have lost their interface.
         DetachedContainers: LostContainers,
+        /// Docker has given up starting containers while the agent was down.
+        AbandonedContainers: Warning,
         /// The admin node cannot revoke temporary nodes.
         TemporaryNodes: Warning,
         /// Peers are connected, but their pods cannot be reached.

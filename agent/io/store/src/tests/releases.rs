@@ -156,7 +156,7 @@ async fn released_files_next_to_the_store_are_read_whole() {
     ];
     for Golden { dir, .. } in unpack(|_| true) {
         let attachments: Vec<_> =
-            AttachmentFiles::new(dir.path()).list().iter().map(|attachment| json!(attachment)).collect();
+            AttachmentFiles::new(dir.path()).list().iter().map(|attachment| json!(**attachment)).collect();
         for path in files_below(dir.path()) {
             let read = match path.strip_prefix(&dir).unwrap().to_str().unwrap() {
                 FILE_NAME | "report.json" | "roster.json" | "settings.json" | "admin-key.backup" => continue,

@@ -73,11 +73,24 @@ impl Tenancy {
 impl Holders {
     /// Sets what has the node's addresses now.
     pub fn update(&mut self, occupants: BTreeMap<IpAddr, Occupant>, now_ms: u64) {
-        let departed = self.present.extract_if(.., |address, tenancy| {
-            occupants.get(address).is_none_or(|occupant| occupant.id != tenancy.occupant.id)
-        });
-        for (address, tenancy) in departed {
-            self.former.push(FormerTenancy { address, tenancy, until_ms: now_ms });
+        let addresses: Vec<_> = self.addresses().collect();
+        self.update_addresses(addresses, occupants, now_ms);
+        self.is_started = true;
+    }
+
+    /// Like [`Self::update`], but only the holders of `addresses` can leave.
+    pub fn update_addresses(
+        &mut self,
+        addresses: impl IntoIterator<Item = IpAddr>,
+        occupants: BTreeMap<IpAddr, Occupant>,
+        now_ms: u64,
+    ) {
+        for address in addresses {
+            let stays =
+                occupants.get(&address).is_some_and(|occupant| self.is_held_by(address, &occupant.id));
+            if !stays && let Some(tenancy) = self.present.remove(&address) {
+                self.former.push(FormerTenancy { address, tenancy, until_ms: now_ms });
+            }
         }
 
         let since_ms = if self.is_started { Some(now_ms) } else { None };
@@ -93,8 +106,6 @@ impl Holders {
                 }
             }
         }
-
-        self.is_started = true;
         self.forget_former(now_ms);
     }
 
@@ -129,6 +140,11 @@ impl Holders {
             tenancy.occupant = occupant;
         }
         tenancy.occupant.is_provisional
+    }
+
+    /// Returns whether an address has a holder now.
+    pub fn is_held(&self, address: IpAddr) -> bool {
+        self.present.contains_key(&address)
     }
 
     /// Returns whether the occupant with this ID has the address now.

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use weave_proto::Ipv6Range;
 
-use crate::model::{ClusterState, ObjectName, Pod, Pods};
+use crate::model::{ClusterState, ObjectName, Pod, Pods, Update};
 
 /// Most announced addresses that are kept until the API server reports them. More would be the work of a
 /// faulty peer.
@@ -117,6 +117,11 @@ impl Addresses {
         let new = &self.attached;
         let known: BTreeSet<_> = old.keys().chain(new.keys()).copied().collect();
         known.into_iter().filter(|address| old.get(address) != new.get(address)).collect()
+    }
+
+    /// Sets this node's pod with one address. Returns whether it has changed.
+    pub(super) fn set_attached_at(&mut self, address: Ipv4Addr, pod: Option<ObjectName>) -> bool {
+        Update::One(address, pod).apply_to(&mut self.attached)
     }
 
     /// At the limit of announcements, drops those of pods that do not exist. Returns their addresses.

@@ -5,6 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::discriminant;
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use weave_nftables::{Batch, Chain, Element, Field, IpFamily, Rule, TableFamily, packet_path};
@@ -182,6 +183,12 @@ impl TableChange<'_> {
 
     fn update_fixed_sets(&self, batch: &mut Batch) {
         let &Self { table_family, old, new } = self;
+        // The elements of the other pods are equal, and a node can have a thousand.
+        let mut pods = differing_keys(&old.egress, &new.egress);
+        pods.extend(differing_keys(&old.ingress, &new.ingress));
+        pods.extend(differing_keys(&old.ports, &new.ports));
+        let [old, new] = &[old, new].map(|ruleset| excerpt(ruleset, &pods));
+
         let mut new_sets = BTreeMap::from_iter(fixed_elements(new, table_family));
         for (name, old_elements) in fixed_elements(old, table_family) {
             // `start_watching_dns` and `stop_watching_dns` handle the sets that only one ruleset has.
@@ -219,6 +226,44 @@ impl TableChange<'_> {
                 batch.delete_set(set_id(table_family, &kernel_set.name));
             }
         }
+    }
+}
+
+/// Returns the addresses that only one map has, or whose values differ.
+fn differing_keys(old: &BTreeMap<Ipv4Addr, String>, new: &BTreeMap<Ipv4Addr, String>) -> BTreeSet<Ipv4Addr> {
+    let mut differing = BTreeSet::new();
+    let mut old = old.iter().peekable();
+    for entry in new {
+        if old.next_if_eq(&entry).is_some() {
+            continue;
+        }
+        while let Some((&address, _)) = old.next_if(|&other| other.0 <= entry.0 && other != entry) {
+            differing.insert(address);
+        }
+        if old.next_if_eq(&entry).is_none() {
+            differing.insert(*entry.0);
+        }
+    }
+    differing.extend(old.map(|(&address, _)| address));
+    differing
+}
+
+/// Returns the part of a ruleset from which the elements of the fixed sets follow, with only the chains and ports of `pods`.
+fn excerpt(ruleset: &Ruleset, pods: &BTreeSet<Ipv4Addr>) -> Ruleset {
+    let of_pods = |map: &BTreeMap<Ipv4Addr, String>| {
+        pods.iter().filter_map(|pod| Some((*pod, map.get(pod)?.clone()))).collect()
+    };
+    Ruleset {
+        egress: of_pods(&ruleset.egress),
+        ingress: of_pods(&ruleset.ingress),
+        ports: of_pods(&ruleset.ports),
+        chains: BTreeMap::new(),
+        sets: BTreeMap::new(),
+        ipv6_sets: BTreeMap::new(),
+        openings: Arc::default(),
+        domain_sets: ruleset.domain_sets.clone(),
+        resolvers: ruleset.resolvers.clone(),
+        ..*ruleset
     }
 }
 

@@ -82,6 +82,41 @@ fn containers_of_podman_work_across_nodes_as_on_one_host() {
 
 #[test]
 #[ignore = "needs podman: make test-system"]
+fn replica_of_podman_leaves_dns_at_its_stop_signal_only() {
+    run_in_lab(|lab| {
+        let scene = Scene::new(lab)?;
+        let [admin, member] = &scene.hosts;
+        let (podman, _api) = start(admin, &image(lab)?)?;
+        let replica = |name: &str| {
+            // The first process of a container ignores this signal, because it has no handler.
+            podman.container(name, "shop-back:alias=db", &["--stop-signal=USR1"])?;
+            let format = r#"{{(index .NetworkSettings.Networks "shop-back").IPAddress}}"#;
+            podman.run(&["inspect", "--format", format, name])
+        };
+        let addresses = [replica("reloaded")?, replica("stopped")?];
+        let wait_for = |expected: &[String]| {
+            let lookup = || Ok(member.try_weave(&["dns-lookup", "db"])?.stdout);
+            let is_expected = |found: &String| {
+                found.split_whitespace().count() == expected.len()
+                    && found.split_whitespace().all(|address| expected.iter().any(|other| other == address))
+            };
+            weave_netns::wait::until("the name has these addresses", lookup, is_expected).map(drop)
+        };
+        wait_for(&addresses)?;
+        podman.run(&["kill", "--signal=HUP", "reloaded"])?;
+        std::thread::scope(|scope| {
+            scope.spawn(|| podman.run(&["stop", "--time=3600", "stopped"]));
+            let left = wait_for(&addresses[..1]);
+            let state = podman.run(&["inspect", "--format={{.State.Status}}", "stopped"]);
+            podman.run(&["kill", "stopped"])?;
+            ensure!(state? == "stopping", "the container has ended early");
+            left
+        })
+    });
+}
+
+#[test]
+#[ignore = "needs podman: make test-system"]
 fn name_follows_the_health_checks_of_podman() {
     run_in_lab(|lab| {
         let scene = Scene::new(lab)?;

@@ -1,16 +1,21 @@
 //! Derives what DNS needs from Docker's descriptions of containers. It has no I/O.
 
+use std::collections::BTreeSet;
+
 use weave_cni_server::endpoints::ContainerNames;
-use weave_dns::HealthReport;
+use weave_dns::{Health, HealthReport};
 
 use crate::identity::api::{ContainerConfig, ContainerDetails, Endpoint, ListedContainer};
 use crate::identity::rules::SHORT_ID_LEN;
 
 /// Returns the health of the listed containers that have a health check, for each of their addresses in weave.
-pub(super) fn health_reports(list: &[ListedContainer]) -> Vec<HealthReport> {
+/// The `stopping` ones count as unhealthy.
+pub(super) fn health_reports(list: &[ListedContainer], stopping: &BTreeSet<String>) -> Vec<HealthReport> {
     let mut reports = Vec::new();
     for listed in list {
-        let (Some(id), Some(health)) = (&listed.id, listed.health()) else { continue };
+        let Some(id) = &listed.id else { continue };
+        let health = if stopping.contains(id) { Some(Health::Unhealthy) } else { listed.health() };
+        let Some(health) = health else { continue };
         let addresses = listed.network_settings.weave_addresses();
         reports.extend(addresses.map(|address| HealthReport { container: id.clone(), address, health }));
     }

@@ -16,7 +16,7 @@ use crate::identity::api::{
 };
 
 /// The events that can change a container's name, its health or its networks.
-const EVENT_ACTIONS: [&str; 5] = ["start", "rename", "die", "disconnect", "health_status"];
+const EVENT_ACTIONS: [&str; 6] = ["start", "rename", "kill", "die", "disconnect", "health_status"];
 
 /// Docker's stream of events, with one per line.
 pub(super) type Events = Lines<BodyReader>;

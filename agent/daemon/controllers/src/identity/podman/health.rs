@@ -1,20 +1,26 @@
 //! Reports the health of podman's containers to DNS.
 //!
-//! podman has events about health only if its event log is on. So the agent reads the list of containers: once
-//! for each new container, and regularly while one of them has a health check.
+//! podman has events about health only if its event log is on, and none for the stop signal, after which a container
+//! counts as unhealthy. So the agent reads the list of containers: once for each new container, and regularly while one
+//! of them has a health check or shares a name with another replica.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use weave_cni_server::{AddressAllocator, PortManager};
 use weave_dns::{Health, HealthReport, ServiceRegistry};
 use weave_os::tick::sleep;
+use weave_proto::peer::directory::{CONTAINER_LEN, Directory};
 use weave_reporting::notes::ProblemKind;
 
 use super::{IDLE_INTERVAL, POD_INTERVAL, PodmanWatch, REMEDY};
 use crate::identity::api::{ContainerState, ListedContainer};
 use crate::identity::rules::LocalContainer;
+
+/// The time between two requests while another replica can take over from a container that stops.
+const REPLICA_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The containers that podman was asked about, by ID. `None` without a health check, or after an error.
 type HealthById = BTreeMap<String, Option<Health>>;
@@ -47,11 +53,16 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         loop {
             let ids = self.described_ids();
             let listed = if ids.is_empty() { Ok(Vec::new()) } else { self.list().await };
+            let has_answered = listed.is_ok();
             let interval = match listed {
                 Ok(list) => {
                     let health = health_of_running(&list, &ids);
-                    has_checks = health.values().any(Option::is_some);
-                    let interval = (has_checks || health.len() < ids.len()).then_some(POD_INTERVAL);
+                    has_checks = list.iter().any(|listed| {
+                        listed.health().is_some()
+                            && listed.id.as_ref().is_some_and(|id| health.contains_key(id))
+                    });
+                    let may_change = health.values().any(Option::is_some) || health.len() < ids.len();
+                    let interval = may_change.then_some(POD_INTERVAL);
                     known.send_replace(health);
                     self.notes.set(ProblemKind::PodmanHealth, None);
                     interval
@@ -69,7 +80,22 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
             let other_ids = async { while self.described_ids() == ids && changes.changed().await.is_ok() {} };
             tokio::select! {
                 () = other_ids => {}
+                () = self.wait_for_replicas(&ids), if has_answered && !ids.is_empty() => {}
                 Some(()) = OptionFuture::from(interval.map(sleep)) => {}
+            }
+        }
+    }
+
+    /// Returns after [`REPLICA_INTERVAL`], or later when one of these containers has a replica.
+    async fn wait_for_replicas(&self, ids: &BTreeSet<String>) {
+        let mut directory = self.directory.clone();
+        loop {
+            tokio::time::sleep(REPLICA_INTERVAL).await;
+            if has_replicas(&directory.borrow_and_update(), ids) {
+                return;
+            }
+            if directory.changed().await.is_err() {
+                return std::future::pending().await;
             }
         }
     }
@@ -82,8 +108,21 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
 }
 
 fn health_of_running(list: &[ListedContainer], ids: &BTreeSet<String>) -> HealthById {
-    let running = list.iter().filter(|listed| listed.state == ContainerState::Running);
-    running.filter_map(|listed| Some((ids.get(listed.id.as_ref()?)?.clone(), listed.health()))).collect()
+    let health = |listed: &ListedContainer| match listed.state {
+        ContainerState::Running => Some(listed.health()),
+        ContainerState::Stopping => Some(Some(Health::Unhealthy)),
+        ContainerState::Exited | ContainerState::Other => None,
+    };
+    list.iter().filter_map(|listed| Some((ids.get(listed.id.as_ref()?)?.clone(), health(listed)?))).collect()
+}
+
+/// Returns whether one of these containers shares a DNS name with another.
+fn has_replicas(directory: &Directory, ids: &BTreeSet<String>) -> bool {
+    let short_ids: BTreeSet<_> = ids.iter().filter_map(|id| id.get(..CONTAINER_LEN)).collect();
+    let entries = || directory.values().flat_map(|peer| &peer.listing.entries.names);
+    let own = entries().filter(|entry| short_ids.contains(entry.container.as_str()));
+    let holders: BTreeMap<_, _> = own.map(|entry| (&entry.name, &entry.container)).collect();
+    entries().any(|entry| holders.get(&entry.name).is_some_and(|&holder| *holder != entry.container))
 }
 
 /// A container has its DNS names before podman lists it. It counts as starting meanwhile, so that its first

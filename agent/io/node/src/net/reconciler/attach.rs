@@ -42,9 +42,13 @@ impl Reconciler {
         }
 
         let results = self.connect(&spec, &pods);
+        self.read_notifications(&[]);
         for (pod, _) in pods.iter().zip(&results).filter(|(_, result)| result.is_ok()) {
-            self.watch_filter.devices.extend(self.kernel.index(&pod.host_interface));
             self.watch_filter.pod_addresses.insert(pod.address);
+            if let Some(index) = self.kernel.index(&pod.host_interface) {
+                self.watch_filter.devices.insert(index);
+                self.route_watch.ports.on_attached(index, &pod.host_interface, pod.address, Instant::now());
+            }
         }
         let mut attached = self.undo_failed(requests, results);
 

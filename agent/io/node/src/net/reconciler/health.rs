@@ -23,6 +23,7 @@ pub(super) struct Health {
     problems: Vec<Problem>,
     overlapping_routes: Vec<AssessedOverlap>,
     is_bridge_full: bool,
+    passes: u64,
     complete_passes: u64,
     repairs: u64,
     /// Whether the last observation has found the agent's nftables tables.
@@ -50,6 +51,10 @@ impl Health {
         self.is_applied = false;
     }
 
+    pub(super) const fn on_pass(&mut self) {
+        self.passes += 1;
+    }
+
     pub(super) const fn on_complete_pass(&mut self) {
         self.complete_passes += 1;
     }
@@ -71,6 +76,10 @@ impl Health {
         }
         self.repairs += 1;
         log_repair(steps);
+    }
+
+    pub(super) const fn is_bridge_full(&self) -> bool {
+        self.is_bridge_full
     }
 
     pub(super) const fn set_bridge_full(&mut self, is_full: bool) {
@@ -106,6 +115,7 @@ impl Health {
             problems: self.problems.iter().map(|problem| problem.text.clone()).collect(),
             repairs: self.repairs,
             tables_lost_at: self.tables_lost_at,
+            passes: self.passes,
             complete_passes: self.complete_passes,
             is_bridge_full: self.is_bridge_full,
             foreign_firewall: firewall_warnings.to_vec(),

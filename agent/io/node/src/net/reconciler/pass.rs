@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 
 use tokio::time::Instant;
 use weave_kernel::KernelError;
+use weave_kernel::names::MAX_PORTS;
 
 use super::Reconciler;
 use super::schedule::FinishedPass;
@@ -23,7 +24,7 @@ use crate::net::fail_closed::Protected;
 use crate::net::observe::{ObservedState, Scope};
 use crate::net::plan::{Plan, plan, steps_on_existing_devices};
 use crate::net::state::{DesiredState, TUNNEL_DEVICES};
-use crate::net::watch::WatchFilter;
+use crate::net::watch::{PortEvents, WatchFilter};
 use crate::net::{desired, overlap, runtime_bridges};
 use crate::spec::NodeSpec;
 
@@ -44,6 +45,7 @@ impl Reconciler {
 
     /// Runs a local pass if that is enough, and otherwise a complete one. Publishes the result.
     pub(super) fn reconcile(&mut self) {
+        self.health.on_pass();
         self.macs.remove_obsolete(&self.pods.current());
         if self.has_new_pods {
             self.has_new_pods = false;
@@ -151,6 +153,7 @@ impl Reconciler {
         loop {
             // The following observation includes all changes in its scope that were reported before it.
             self.read_notifications(&[]);
+            self.route_watch.ports = PortEvents::default();
             if scope == Scope::Local && self.known.needed_scope() == Scope::Complete {
                 return Err(NeedsCompletePass);
             }
@@ -198,7 +201,9 @@ impl Reconciler {
         let observed = self.kernel.observe(desired, scope)?;
         self.update_watch_filter(desired);
         self.health.on_observation(&observed);
-        self.health.set_bridge_full(observed.is_bridge_full(desired.names));
+        let ports = observed.bridge_ports(desired.names);
+        self.health.set_bridge_full(ports.len() >= MAX_PORTS);
+        self.other_ports = ports.into_iter().filter(|&port| !desired.ports.contains_key(port)).count();
         Ok(observed)
     }
 

@@ -241,6 +241,31 @@ fn pods_deleted_while_observing_cause_no_steps() {
 
 #[test]
 #[ignore = "needs root: make test"]
+fn attaching_and_detaching_read_no_other_pods() {
+    let _lab = lab();
+    let host = Host::new();
+    let node = host.node();
+    apply(&node, spec(1));
+    let _other = pod(&host, &node, &port("vethweone", "10.33.0.2"));
+    let inside = Host::new();
+    let settle = || weave_lab::wait::pause(Duration::from_millis(600));
+    // A round may meet the periodic pass, or be so slow that the port's change looks like that of another program.
+    let passes_of_a_round = || {
+        let before = node.health().passes;
+        host.run(&format!("ip link add vethwetwo up type veth peer name eth0 netns {}", inside.name()));
+        block_on(node.attach(port("vethwetwo", "10.33.0.3"))).unwrap();
+        inside.run("ip link set eth0 up");
+        settle();
+        host.run("ip link del vethwetwo");
+        block_on(node.detach("vethwetwo".to_owned())).unwrap();
+        settle();
+        node.health().passes - before
+    };
+    until("a round needs no pass", passes_of_a_round, |passes| *passes == 0);
+}
+
+#[test]
+#[ignore = "needs root: make test"]
 fn detaching_a_pod_removes_its_problems() {
     let _lab = lab();
     let host = Host::new();

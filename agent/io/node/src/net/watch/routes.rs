@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use netlink_packet_core::NLM_F_REPLACE;
 use netlink_sys::protocols::NETLINK_ROUTE;
+use tokio::time::Instant;
 use weave_kernel::KernelError;
 use weave_kernel::names::is_own_device;
 use weave_kernel::netlink::{Header, read_u32};
@@ -18,6 +19,7 @@ use crate::net::raw;
 use crate::net::runtime_bridges;
 use crate::net::step::Step;
 
+use super::ports::{PortEvent, PortEvents};
 use super::subscription::{Subscription, notified_attribute};
 
 /// Devices, neighbours, IPv4 addresses, IPv4 routes, rules and settings.
@@ -72,10 +74,45 @@ impl WatchFilter {
         }
     }
 
+    /// Returns what a notification of [`Scope::Local`] is about, if that may be a single port.
+    fn port_event(&self, header: Header, payload: &[u8]) -> Option<PortEvent> {
+        match header.kind {
+            RTM_NEWLINK | RTM_DELLINK => {
+                let name = raw::device_name(payload).filter(|name| self.names.is_port(name))?;
+                Some(PortEvent::Device(raw::device_index(payload)?, name.to_owned()))
+            }
+            RTM_NEWNEIGH | RTM_DELNEIGH if raw::is_about_bridging(payload) => {
+                raw::device_index(payload).map(PortEvent::Entry)
+            }
+            RTM_NEWNEIGH | RTM_DELNEIGH => {
+                Some(PortEvent::Neighbour(to_ipv4(self.ipv6, raw::destination(payload)?)))
+            }
+            RTM_NEWNETCONF => {
+                read_u32(notified_attribute(payload, NETCONFA_IFINDEX)?, 0).map(PortEvent::Settings)
+            }
+            _ => None,
+        }
+    }
+
+    /// Like [`Self::scope`], but adds a notification about a single port to `ports`.
+    fn classify(&self, header: Header, payload: &[u8], ports: &mut PortEvents) -> Option<Changed> {
+        let scope = self.scope(header, payload)?;
+        match self.port_event(header, payload) {
+            Some(event) if scope == Scope::Local => {
+                ports.add(event, Instant::now());
+                Some(Changed::Ports)
+            }
+            Some(_) | None => Some(Changed::Objects(scope)),
+        }
+    }
+
     fn device_scope(&self, payload: &[u8]) -> Option<Scope> {
         // A device without a readable name is still recognised by its index.
         let name = raw::device_name(payload).unwrap_or_default();
-        if name == self.names.bridge || self.names.is_port(name) {
+        if name == self.names.bridge && raw::is_about_features(payload) {
+            // The kernel computes a bridge's offloads again for each port that comes or goes.
+            None
+        } else if name == self.names.bridge || self.names.is_port(name) {
             Some(Scope::Local)
         } else if self.is_on_our_device(payload) || is_own_device(self.names, name) {
             Some(Scope::Complete)
@@ -141,16 +178,29 @@ impl WatchFilter {
     }
 }
 
+/// What may have changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(in crate::net) enum Changed {
+    /// Only what [`RouteWatch::ports`] has.
+    Ports,
+    Objects(Scope),
+}
+
 /// Waits for changes of devices, addresses, routes, neighbours and settings.
 pub(in crate::net) struct RouteWatch {
     subscription: Subscription,
     own_ports: Vec<u32>,
+    pub(in crate::net) ports: PortEvents,
 }
 
 impl RouteWatch {
     /// `own_ports` are those of the sockets by which the agent changes routes and rules. Must be called in a tokio runtime.
     pub(in crate::net) fn open(own_ports: Vec<u32>) -> Result<Self, KernelError> {
-        Ok(Self { subscription: Subscription::open(NETLINK_ROUTE, &ROUTE_GROUPS)?, own_ports })
+        Ok(Self {
+            subscription: Subscription::open(NETLINK_ROUTE, &ROUTE_GROUPS)?,
+            own_ports,
+            ports: PortEvents::default(),
+        })
     }
 
     /// Also receives notifications about IPv6 from now on.
@@ -159,21 +209,25 @@ impl RouteWatch {
     }
 
     /// Waits for a notification that the filter matches. Returns which objects may have changed.
-    pub(in crate::net) async fn changed(&mut self, filter: &WatchFilter) -> Scope {
+    pub(in crate::net) async fn changed(&mut self, filter: &WatchFilter) -> Changed {
         let classify = &mut |header, payload: &[u8]| {
-            if is_own_route_change(&self.own_ports, header) { None } else { filter.scope(header, payload) }
+            if is_own_route_change(&self.own_ports, header) {
+                None
+            } else {
+                filter.classify(header, payload, &mut self.ports)
+            }
         };
-        self.subscription.wait(Scope::Complete, classify).await
+        self.subscription.wait(Changed::Objects(Scope::Complete), classify).await
     }
 
     /// Reads the queued notifications. Returns which objects may have changed, except by the `executed`
     /// steps.
-    pub(in crate::net) fn drain(&mut self, filter: &WatchFilter, executed: &[Step]) -> Option<Scope> {
+    pub(in crate::net) fn drain(&mut self, filter: &WatchFilter, executed: &[Step]) -> Option<Changed> {
         let keys = executed.iter().filter_map(neighbour_key).collect();
-        self.subscription.drain(Scope::Complete, &mut |header, payload| {
+        self.subscription.drain(Changed::Objects(Scope::Complete), &mut |header, payload| {
             let is_own =
                 is_own_route_change(&self.own_ports, header) || is_about_neighbour(&keys, header, payload);
-            if is_own { None } else { filter.scope(header, payload) }
+            if is_own { None } else { filter.classify(header, payload, &mut self.ports) }
         })
     }
 }

@@ -12,13 +12,13 @@ use tokio::time::error::Elapsed;
 use tokio::time::{Instant, timeout_at};
 use weave_os::sync::lock;
 use weave_policy::{
-    ClusterState, Compiler, DomainName, ObjectName, ReportedResolution, Resolution, Resolutions,
+    ClusterState, Compiler, DomainName, ObjectName, Pod, ReportedResolution, Resolution, Resolutions,
 };
 use weave_proto::Ipv6Range;
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::PolicyStatus;
 
-use crate::policy::containers::ContainerNames;
+use crate::policy::containers::{ContainerNames, RemovedContainers};
 use crate::policy::domains::clock;
 use crate::policy::gate::AttachGate;
 use crate::policy::table::Ipv6Transition;
@@ -87,6 +87,13 @@ pub(super) enum Request {
         names: ContainerNames,
         reply: oneshot::Sender<Result<(), EnforceError>>,
     },
+    /// Some containers of an agent without Kubernetes.
+    ChangedContainers {
+        pods: BTreeMap<ObjectName, Arc<Pod>>,
+        names: ContainerNames,
+        removed: RemovedContainers,
+        reply: oneshot::Sender<Result<(), EnforceError>>,
+    },
     /// All pods of this node, as of some moments ago.
     Pods(Vec<PodPort>),
     /// The IPv6 addresses of pods.
@@ -143,6 +150,20 @@ impl PolicyHandle {
     ) -> Result<(), EnforceError> {
         let cluster = Box::new(cluster);
         let reply = self.request(|reply| Request::Containers { cluster, names, reply }).await;
+        reply.unwrap_or(Err(EnforceError::Stopping))
+    }
+
+    /// Like [`Self::set_containers`], but changes only these pods and ports.
+    ///
+    /// # Errors
+    /// Returns the same errors.
+    pub async fn change_containers(
+        &self,
+        pods: BTreeMap<ObjectName, Arc<Pod>>,
+        names: ContainerNames,
+        removed: RemovedContainers,
+    ) -> Result<(), EnforceError> {
+        let reply = self.request(|reply| Request::ChangedContainers { pods, names, removed, reply }).await;
         reply.unwrap_or(Err(EnforceError::Stopping))
     }
 

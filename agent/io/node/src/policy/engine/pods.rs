@@ -4,6 +4,7 @@
 //! earlier, so that the policies of other nodes can allow its first connections.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use weave_policy::{ObjectName, ipv4};
 use weave_proto::local::cni::PodPort;
@@ -15,8 +16,11 @@ use crate::policy::saved::Changed;
 impl PolicyEngine {
     /// Makes a new pod of this node known to the compiler and to the other nodes.
     pub(super) fn attach(&mut self, pod: &PodPort, uid: Option<String>) {
+        let former_address = self.pods.get(&pod.host_interface).map(|former| former.address);
         self.pods.attach(pod);
-        self.update_attached();
+        for address in former_address.into_iter().chain([pod.address]) {
+            self.update_attached_at(address);
+        }
         if let Some(address) = ipv4(pod.address) {
             self.compiler.set_sandbox_uid(address, uid);
             self.schedule_save(Changed::Pods);
@@ -46,6 +50,18 @@ impl PolicyEngine {
         if let Some(range) = self.multicast_range {
             self.compiler.cover_multicast(range, ports);
         }
+    }
+
+    /// Like [`Self::update_attached`], but only for the pod that has this address, or that had it.
+    pub(super) fn update_attached_at(&mut self, address: IpAddr) {
+        let pod = self.pods.at(address);
+        let Some(address) = ipv4(address) else { return };
+        let port = pod.map(|pod| pod.host_interface.as_str());
+        if self.startup.has_pods() {
+            self.domains.set_pod(address, port);
+        }
+        let name = pod.and_then(|pod| self.object_name(pod));
+        self.compiler.set_attached_at(address, name, port);
     }
 
     /// Returns the name by which policies know a pod or a container.
