@@ -27,8 +27,6 @@ use crate::services::{Services, announcement_name, is_metadata};
 pub const HOST_NAME_SUFFIX: &str = "._host";
 /// The domain of the containers on podman's own bridges.
 const PODMAN_SUFFIX: &str = ".dns.podman";
-/// Follows the project in the name of Compose's default network. Docker answers `NAME.NETWORK`.
-const DEFAULT_NETWORK_SUFFIX: &str = "_default";
 /// Top-level domains in which programs often use names of two labels. A project `dev` must not take `web.dev`
 /// from all others.
 const COMMON_DOMAINS: [&str; 10] = ["ai", "app", "co", "com", "dev", "edu", "gov", "io", "net", "org"];
@@ -106,7 +104,6 @@ impl Scope<'_> {
         self.by_container_name(name)
             .or_else(|| self.by_host_name(name))
             .or_else(|| self.by_qualified_name_unless_public(name))
-            .or_else(|| self.by_qualified_name(name.strip_suffix(DEFAULT_NETWORK_SUFFIX)?))
             .or_else(|| self.resolve_in_domain(name.strip_suffix(PODMAN_SUFFIX)?))
             .or_else(|| self.by_name_and_network(name))
     }
@@ -143,15 +140,13 @@ impl Scope<'_> {
     fn by_name_and_network(&self, name: &str) -> Option<Meaning> {
         self.identities.networks_of(self.client)?.names.into_iter().find_map(|network| {
             let first = name.strip_suffix(network.to_ascii_lowercase().as_str())?.strip_suffix('.')?;
-            let found = self.by_host_name(first).or_else(|| self.by_container_name(first)).or_else(|| {
-                Meaning::from_addresses(self.addresses_in_all_namespaces(first, Reach::SharedNetworks))
-            });
-            let mut addresses = found?.into_addresses();
-            addresses.retain(|&address| {
-                self.identities
-                    .networks_of(address)
-                    .is_some_and(|it| it.of_address.is_none_or(|own| own == network))
-            });
+            let network_of = |address| self.identities.networks_of(address)?.of_address;
+            let mut addresses = self.addresses_in_all_namespaces(first, Reach::SharedNetworks);
+            addresses.retain(|&address| network_of(address) == Some(network));
+            // A container whose networks are unknown counts only in the client's namespace.
+            let own = self.by_host_name(first).or_else(|| self.by_container_name(first));
+            let own = own.map(Meaning::into_addresses).unwrap_or_default();
+            addresses.extend(own.into_iter().filter(|&it| network_of(it).is_none_or(|own| own == network)));
             Meaning::from_addresses(addresses)
         })
     }

@@ -242,6 +242,17 @@ fn name_with_a_network_holds_only_for_its_members() {
 }
 
 #[test]
+fn name_with_a_network_means_its_members_of_all_projects() {
+    let (mut known, of_blog) = next_to_blog();
+    known.listings.push(listing(&[("db", "10.40.0.4"), ("shop-db-1", "10.40.0.4")]));
+    known.connect(WEB, &["shop_back", "shop_default", "shared"]);
+    known.connect([10, 40, 0, 2], &["shared"]);
+    known.connect([10, 40, 0, 4], &["shop_back"]);
+    let ask = |name| known.with_scope(WEB, |it| it.resolve_outside_domain(name).map(Meaning::into_addresses));
+    assert_eq!(["db.shared", "db.shop_default", "db.blog_default"].map(ask), [Some(of_blog), None, None]);
+}
+
+#[test]
 fn nodes_with_the_same_first_label_get_longer_names() {
     let nicknames = (1..).zip(["nb", "nb.other", "hub.other"]);
     let nicknames = nicknames.map(|(last, it)| (Ipv4Addr::new(10, 32, 0, last).into(), Nickname::lossy(it)));
