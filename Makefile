@@ -112,6 +112,7 @@ downloads: prerequisites
 	tests/netns/fetch-nft.sh
 	tests/netns/fetch-firewalls.sh
 	tests/netns/fetch-runtimes.sh
+	tests/netns/fetch-docker.sh
 	tests/netns/fetch-images.sh
 	tests/netns/fetch-prometheus.sh
 	tests/netns/fetch-system.sh

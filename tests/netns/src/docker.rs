@@ -24,8 +24,17 @@ impl Docker {
         format!("--docker-api={}", socket(host).display())
     }
 
-    /// Starts the daemon. It has its own `/etc/docker`, whose plugins are those of [`Host::docker_plugin_dir`].
+    /// Starts Docker 26. It has its own `/etc/docker`, whose plugins are those of [`Host::docker_plugin_dir`].
     pub fn start(lab: &Lab, host: &Host) -> Result<Self> {
+        Self::start_from(lab, host, "runtimes", "trixie")
+    }
+
+    /// As [`Self::start`], with the Docker of Debian unstable: version 28 or later.
+    pub fn start_unstable(lab: &Lab, host: &Host) -> Result<Self> {
+        Self::start_from(lab, host, "docker", "sid")
+    }
+
+    fn start_from(lab: &Lab, host: &Host, download: &str, suite: &str) -> Result<Self> {
         let userland = Userland::start(host)?;
         let plugins = host.docker_plugin_dir();
         std::fs::create_dir_all(&plugins).context("creating the folder of Docker's plugins")?;
@@ -35,7 +44,7 @@ impl Docker {
             plugins.display()
         );
         userland.run("sh", &["-ec", &etc])?;
-        userland.replace_usr("runtimes")?;
+        userland.replace_usr(download, suite)?;
         let mut docker = Self { daemon: None, userland, socket: socket(host) };
         docker.start_daemon()?;
         docker.run(&format!("docker load --input {}", image(lab)?.display()))?;
@@ -62,6 +71,11 @@ impl Docker {
         let pid = self.run("cat /run/docker.pid")?;
         self.run(&format!("kill -s {signal} {pid}"))?;
         self.daemon.take().context("Docker does not run")?.0.wait().map(drop).context("waiting for Docker")
+    }
+
+    /// Returns the namespaces in which the daemon runs.
+    pub const fn userland(&self) -> &Userland {
+        &self.userland
     }
 
     /// Runs a command line beside the daemon, and returns its output.

@@ -40,7 +40,7 @@ impl Podman {
             host.folder().join("networks")
         );
         let userland = Userland::start(host)?;
-        userland.replace_usr("runtimes")?;
+        userland.replace_usr("runtimes", "trixie")?;
         Self::start(host, image, &network, userland)
     }
 
@@ -57,6 +57,11 @@ impl Podman {
         let podman = Self { config, storage, userland };
         podman.run(&["load", "--quiet", "--input", &image.display().to_string()])?;
         Ok(podman)
+    }
+
+    /// Returns the namespaces in which podman runs.
+    pub const fn userland(&self) -> &Userland {
+        &self.userland
     }
 
     /// Runs `podman` with arguments, and returns its trimmed output.

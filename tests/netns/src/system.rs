@@ -55,7 +55,7 @@ impl System {
 
     fn with_programs(host: Arc<Host>, programs: &str) -> Result<Self> {
         let system = Self { userland: Userland::start(&host)?, host };
-        system.userland.replace_usr(programs)?;
+        system.userland.replace_usr(programs, "trixie")?;
         system.run(INSTALL)?;
         Ok(system)
     }

@@ -84,9 +84,9 @@ impl Userland {
         command::succeed(command, "")
     }
 
-    /// Replaces the machine's `/usr` by the one that `fetch-NAME.sh` has downloaded, for all programs that start later.
-    pub fn replace_usr(&self, name: &str) -> Result<()> {
-        let usr = Settings::read()?.cache.join(format!("weave-{name}-trixie/root/usr"));
+    /// Replaces the machine's `/usr` by the one that `fetch-NAME.sh` has downloaded from a Debian suite, for all programs that start later.
+    pub fn replace_usr(&self, name: &str, suite: &str) -> Result<()> {
+        let usr = Settings::read()?.cache.join(format!("weave-{name}-{suite}/root/usr"));
         ensure!(usr.is_dir(), "{} is missing: run tests/netns/fetch-{name}.sh", usr.display());
         self.run("mount", &["--bind", &usr.display().to_string(), "/usr"]).map(drop)
     }
