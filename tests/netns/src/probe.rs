@@ -203,6 +203,17 @@ pub fn ensure_all_dropped(probes: &[Probe<'_>]) -> Result<()> {
     Ok(())
 }
 
+/// Does what [`Probe::send`] does for several probes, which wait at the same time.
+pub fn send_all(probes: &[Probe<'_>]) -> Result<Vec<Outcome>> {
+    let requests: Vec<_> = probes.iter().map(Probe::start).collect::<Result<_>>()?;
+    let mut outcomes = Vec::new();
+    for (probe, mut request) in probes.iter().zip(requests) {
+        let steps = if outcomes.contains(&Outcome::Silence) { 1 } else { SILENCE_STEPS };
+        outcomes.push(probe.wait(&mut request, steps)?);
+    }
+    Ok(outcomes)
+}
+
 /// Sends a request by TCP, and returns the server's greeting. See [`Probe::reply`].
 pub fn ask_tcp(from: &Netns, server: SocketAddr) -> Result<Answer> {
     Probe::tcp(from, server).greeting()

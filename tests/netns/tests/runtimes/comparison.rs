@@ -3,6 +3,7 @@
 //! Each difference in these tests is a row of "Differences from one host" in docs/tasks/containers.md.
 
 mod docker;
+mod generated;
 mod podman;
 
 use std::collections::BTreeSet;
