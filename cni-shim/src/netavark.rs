@@ -191,11 +191,7 @@ fn plugin_dirs() -> Vec<PathBuf> {
 }
 
 impl Container {
-    /// Returns the ports to publish. Like podman's own bridges, an internal network publishes none.
     fn port_mappings(&self) -> &[PortMapping] {
-        if self.network.is_internal() {
-            return &[];
-        }
         self.port_mappings.as_deref().unwrap_or_default()
     }
 

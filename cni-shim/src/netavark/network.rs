@@ -47,10 +47,6 @@ impl Network {
         Ok(Value::Object(settings))
     }
 
-    pub(super) fn is_internal(&self) -> bool {
-        self.0.get(INTERNAL) == Some(&Value::Bool(true))
-    }
-
     /// Returns whether the network was created with DNS, which the agent's server then provides.
     pub(super) fn has_agent_dns(&self) -> bool {
         self.0.get(IPAM_OPTIONS).is_some_and(|options| options[AGENT_DNS] == "true")
@@ -76,7 +72,7 @@ impl Network {
     /// Returns the network as the agent separates it. podman may name a new network only after `create`.
     fn identity(&self) -> Option<networks::Network> {
         let name = self.0.get("name")?.as_str()?.to_owned();
-        Some(networks::Network { name, is_internal: self.is_internal() })
+        Some(networks::Network { name, is_internal: self.0.get(INTERNAL) == Some(&Value::Bool(true)) })
     }
 
     /// Returns the values of `podman network create --opt`.

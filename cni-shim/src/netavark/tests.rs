@@ -15,18 +15,6 @@ fn range_of_ports_has_one_mapping_per_protocol() {
 }
 
 #[test]
-fn internal_network_publishes_no_ports() {
-    let published = |is_internal: bool| {
-        let container = json!({
-            "container_id": "4f2a", "network": {"internal": is_internal}, "network_options": {"interface_name": "eth0"},
-            "port_mappings": [{"container_port": 80, "host_port": 8080, "host_ip": "", "protocol": "tcp", "range": 1}],
-        });
-        Container::deserialize(container).unwrap().port_mappings().len()
-    };
-    assert_eq!([false, true].map(published), [1, 0]);
-}
-
-#[test]
 fn network_keeps_its_settings_but_gets_no_ipam_of_podman() {
     let network = json!({
         "name": "apps", "id": "4f2a", "driver": "weave", "created": "2026-01-01T00:00:00Z", "subnets": null,

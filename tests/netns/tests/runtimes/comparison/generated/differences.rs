@@ -76,7 +76,7 @@ impl<'a> Difference<'a> {
     }
 
     fn is_reply_from_other_address(&self) -> bool {
-        matches!(self.question, Question::Request(_, Protocol::Udp))
+        matches!(self.question, Question::Request(Target::Address { .. }, Protocol::Udp))
             && !self.is_docker()
             && self.server().is_some_and(|it| it.service.networks.len() > 1)
             && self.two_nodes.is_empty()
