@@ -120,7 +120,7 @@ impl MeshSnapshot {
 struct EngineState {
     host_resolvers: watch::Receiver<BTreeSet<IpAddr>>,
     changed_containers: ChangedKeys<(AttachmentKey, IpAddr)>,
-    /// What the engine has: the objects other than pods, and the containers.
+    /// What the engine has: the objects other than containers, and the containers.
     sent: Option<(ClusterState, KnownContainers)>,
     known_networks: KnownNetworks,
     /// See [`networks::allowed_outside`].
@@ -252,9 +252,7 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
 
             // The engine itself reports an error in the status.
             let result = match removed {
-                Some(removed) => {
-                    self.engine.change_containers(objects.cluster.pods, objects.names, removed).await
-                }
+                Some(removed) => self.engine.change_containers(objects.cluster, objects.names, removed).await,
                 None => self.engine.set_containers(objects.cluster, objects.names).await,
             };
             // A packet that is released before its container's routes apply is dropped.
@@ -339,12 +337,15 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         } else {
             (&no_containers, IdentityTable::default())
         };
+        let mut others = objects.cluster.clone();
+        if let Some(separation) = &mut others.separation {
+            separation.unlabelled.clear();
+        }
         let removed = match sent {
-            Some((others, known)) if *others == objects.cluster => {
+            Some((earlier, known)) if *earlier == others => {
                 Some(known.add_changed(&mut objects, with_pods, &changed, remote))
             }
             Some(_) | None => {
-                let others = objects.cluster.clone();
                 *sent = Some((others, KnownContainers::add_all(&mut objects, with_pods, remote)));
                 allowed_outside.clear();
                 None

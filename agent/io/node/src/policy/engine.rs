@@ -269,7 +269,8 @@ impl PolicyEngine {
                     self.update_attached_at(pod.address);
                 }
             }
-            Request::ChangedContainers { pods, names, removed, reply } => {
+            Request::ChangedContainers { pods, separation, names, removed, reply } => {
+                self.update(Change::Separation(separation.map(|it| *it)));
                 for name in removed.pods.into_iter().filter(|name| !pods.contains_key(name)) {
                     self.update(Change::Pods(Update::One(name, None)));
                 }

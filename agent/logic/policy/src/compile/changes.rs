@@ -10,7 +10,7 @@ use std::sync::Arc;
 use ipnetwork::IpNetwork;
 
 use super::Compiler;
-use super::sets::{PodIndex, SetKey};
+use super::sets::{PodIndex, SetKey, ipv4};
 use crate::labels::Labels;
 use crate::model::{Change, Node, ObjectName, Pod, Pods, Policy, PolicyKind, Separation, Update};
 
@@ -63,12 +63,17 @@ impl Compiler {
     }
 
     fn set_separation(&mut self, separation: Option<Separation>) -> bool {
-        let is_changed = self.cluster.separation != separation;
-        self.cluster.separation = separation;
-        if is_changed {
-            self.outdate_all();
+        if self.cluster.separation == separation {
+            return false;
         }
-        is_changed
+        let old = std::mem::replace(&mut self.cluster.separation, separation);
+        let changed =
+            old.zip(self.cluster.separation.as_ref()).and_then(|(old, new)| new.changed_containers(&old));
+        match changed {
+            Some(addresses) => addresses.into_iter().filter_map(ipv4).for_each(|it| self.update_address(it)),
+            None => self.outdate_all(),
+        }
+        true
     }
 
     fn set_pods(&mut self, pods: Pods) -> bool {

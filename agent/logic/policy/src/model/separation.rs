@@ -26,6 +26,17 @@ pub struct Separation {
 }
 
 impl Separation {
+    /// Returns the addresses of the unlabelled containers in which this differs from `old`. `None` if anything
+    /// else differs, too.
+    pub(crate) fn changed_containers(&self, old: &Self) -> Option<BTreeSet<IpAddr>> {
+        let Self { node, separated, shared, unlabelled } = self;
+        if (node, separated, shared) != (&old.node, &old.separated, &old.shared) {
+            return None;
+        }
+        let addresses = unlabelled.keys().chain(old.unlabelled.keys()).copied();
+        Some(addresses.filter(|address| unlabelled.get(address) != old.unlabelled.get(address)).collect())
+    }
+
     /// Returns the networks of a container: those in the labels of its pod, or else those listed for its address.
     pub(crate) fn networks<'a>(
         &'a self,

@@ -1,11 +1,13 @@
 //! Tests the separation of networks, and which policies override it.
 
+use std::sync::Arc;
+
 use weave_proto::networks::{Network, network_labels};
 
 use super::cluster::{destinations, is_allowed, nine_pods, pod_mut, restrict, rule, sources, verdict_on};
 use crate::{
-    ClusterState, Compiler, Decision, IpBlock, Labels, NodeNaming, ObjectName, Packet, Protocol, Separated,
-    Separation,
+    Change, ClusterState, Compiler, Decision, Elements, IpBlock, Labels, NodeNaming, ObjectName, Packet,
+    Protocol, Separated, Separation,
 };
 
 fn labels(networks: &[&str]) -> Labels {
@@ -97,4 +99,40 @@ fn published_port_admits_other_networks_but_a_second_address_does_not() {
     let ruleset = compiler.compile();
     let allows = |original: [u8; 4]| ruleset.allows_translated(&packet, original.into(), &[]);
     assert_eq!([[10, 1, 0, 2], [10, 1, 0, 1], [192, 0, 2, 1]].map(allows), [false, false, true]);
+}
+
+#[test]
+fn container_without_labels_changes_only_its_own_rules() {
+    let attached = || {
+        [(1, "a"), (7, "new")]
+            .map(|(last, name)| ([10, 1, 0, last].into(), ObjectName::new("x", name)))
+            .into()
+    };
+    let mut compiler = Compiler::new(separated_pods());
+    compiler.set_attached(attached());
+    compiler.compile();
+    let mut separation = compiler.cluster().separation.clone().unwrap();
+    for (address, networks) in
+        [("10.1.0.7", &["front"][..]), ("10.9.9.8", &["back"]), ("10.9.9.9", &["other"])]
+    {
+        let before = compiler.compile().clone();
+        separation.unlabelled.insert(address.parse().unwrap(), labels(networks));
+        compiler.update(Change::Separation(Some(separation.clone())));
+
+        let mut new = Compiler::new(compiler.cluster().clone());
+        new.set_attached(attached());
+        let after = compiler.compile();
+        assert_eq!(after, new.compile(), "{address}");
+        assert_ne!(*after, before, "{address}");
+        for (name, elements) in &after.sets {
+            if let (Elements::Addresses(now), Some(Elements::Addresses(earlier))) =
+                (elements, before.sets.get(name))
+            {
+                assert!(
+                    now != earlier || Arc::ptr_eq(now, earlier),
+                    "{name} was computed again for {address}"
+                );
+            }
+        }
+    }
 }

@@ -13,6 +13,7 @@ use tokio::time::{Instant, timeout_at};
 use weave_os::sync::lock;
 use weave_policy::{
     ClusterState, Compiler, DomainName, ObjectName, Pod, ReportedResolution, Resolution, Resolutions,
+    Separation,
 };
 use weave_proto::Ipv6Range;
 use weave_proto::local::cni::PodPort;
@@ -90,6 +91,7 @@ pub(super) enum Request {
     /// Some containers of an agent without Kubernetes.
     ChangedContainers {
         pods: BTreeMap<ObjectName, Arc<Pod>>,
+        separation: Option<Box<Separation>>,
         names: ContainerNames,
         removed: RemovedContainers,
         reply: oneshot::Sender<Result<(), EnforceError>>,
@@ -153,17 +155,20 @@ impl PolicyHandle {
         reply.unwrap_or(Err(EnforceError::Stopping))
     }
 
-    /// Like [`Self::set_containers`], but changes only these pods and ports.
+    /// Like [`Self::set_containers`], but changes only these pods and ports, and the separation of networks.
     ///
     /// # Errors
     /// Returns the same errors.
     pub async fn change_containers(
         &self,
-        pods: BTreeMap<ObjectName, Arc<Pod>>,
+        cluster: ClusterState,
         names: ContainerNames,
         removed: RemovedContainers,
     ) -> Result<(), EnforceError> {
-        let reply = self.request(|reply| Request::ChangedContainers { pods, names, removed, reply }).await;
+        let (pods, separation) = (cluster.pods, cluster.separation.map(Box::new));
+        let reply = self
+            .request(|reply| Request::ChangedContainers { pods, separation, names, removed, reply })
+            .await;
         reply.unwrap_or(Err(EnforceError::Stopping))
     }
 
