@@ -124,8 +124,8 @@ impl TakenRoute {
         let address = self.unless_own_network?;
         let node = &self.state.active.as_ref()?.node;
         Some(format!(
-            "if {address} is in one of {node}'s own networks, {node} drops the connection, because a default route does \
-             not cover those: add a separate route to that network via {node}"
+            "if {address} is private or in one of {node}'s own networks, {node} drops the connection, because a default \
+             route does not cover those: add a separate route to that network via {node}"
         ))
     }
 }

@@ -2,15 +2,23 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::LazyLock;
 
 use weave_proto::Cidr;
 use weave_proto::routes::Destination;
 
 /// A shorter prefix counts as a default route, such as the 0.0.0.0/1 of a VPN.
 const MIN_NETWORK_PREFIX: u8 = 8;
-/// The addresses behind a carrier's NAT (RFC 6598), which clouds and VPNs also use.
-const SHARED_OCTETS: (u8, std::ops::Range<u8>) = (100, 64..128);
+
+/// The ranges of private networks, including that behind a carrier's NAT (RFC 6598), which clouds and VPNs also use.
+static PRIVATE: LazyLock<Vec<Cidr>> = LazyLock::new(|| {
+    let v4 = |first, second| IpAddr::V4(Ipv4Addr::new(first, second, 0, 0));
+    let unique_local = IpAddr::V6(Ipv6Addr::new(0xfc00, 0, 0, 0, 0, 0, 0, 0));
+    let ranges =
+        [(v4(10, 0), 8), (v4(100, 64), 10), (v4(172, 16), 12), (v4(192, 168), 16), (unique_local, 7)];
+    ranges.into_iter().filter_map(|(first, prefix)| Cidr::containing(first, prefix)).collect()
+});
 
 /// An entry of the node's main routing table.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,13 +69,11 @@ pub fn can_forward(table: &[HostRoute], to: Destination, had_route: &mut BTreeSe
     own.unwrap_or_else(|| has_fallback && !had_route.contains(&to))
 }
 
-/// Returns the node's own networks, which a default route does not cover: those to which it is connected, and the
-/// private ones to which it has a route.
+/// Returns the networks that a default route does not cover: those to which the node is connected, and all private
+/// ones. Any routing table or the default gateway may lead to a private one.
 pub fn own_networks(table: &[HostRoute]) -> BTreeSet<Cidr> {
-    let is_own = |route: &&HostRoute| {
-        !route.is_default() && (!route.has_gateway || is_private(route.destination.first()))
-    };
-    let all: BTreeSet<_> = table.iter().filter(is_own).map(|route| route.destination).collect();
+    let connected = table.iter().filter(|route| !route.is_default() && !route.has_gateway);
+    let all: BTreeSet<_> = connected.map(|route| route.destination).chain(PRIVATE.iter().copied()).collect();
     // In this order, a network precedes those inside it.
     let mut outermost = BTreeSet::new();
     for network in all {
@@ -80,13 +86,7 @@ pub fn own_networks(table: &[HostRoute]) -> BTreeSet<Cidr> {
 
 /// Returns whether an address is of a range for private networks.
 pub fn is_private(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(address) => {
-            let [first, second, ..] = address.octets();
-            address.is_private() || (first == SHARED_OCTETS.0 && SHARED_OCTETS.1.contains(&second))
-        }
-        IpAddr::V6(address) => address.is_unique_local(),
-    }
+    PRIVATE.iter().any(|range| range.contains(address))
 }
 
 #[cfg(test)]
@@ -134,8 +134,11 @@ mod tests {
 
     #[test]
     fn own_networks_are_connected_or_private() {
-        let routes = ["0.0.0.0/1", "198.51.100.0/24", "203.0.113.0/24 via", "10.0.0.0/8 via", "10.1.0.0/24"];
+        let routes = ["0.0.0.0/1", "198.51.100.0/24", "203.0.113.0/24 via", "10.1.0.0/24"];
         let own: Vec<_> = own_networks(&table(&routes)).iter().map(ToString::to_string).collect();
-        assert_eq!(own, ["10.0.0.0/8", "198.51.100.0/24"]);
+        assert_eq!(
+            own,
+            ["10.0.0.0/8", "100.64.0.0/10", "172.16.0.0/12", "192.168.0.0/16", "198.51.100.0/24", "fc00::/7"]
+        );
     }
 }

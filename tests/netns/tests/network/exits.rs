@@ -109,6 +109,27 @@ fn route_carries_both_families_encrypted() {
 
 #[test]
 #[ignore = "needs root: make test"]
+fn default_route_leads_to_no_private_network_behind_the_exit_node() {
+    run_in_lab(|lab| {
+        let mesh = ExitMesh::new(lab, &[PLAINTEXT])?;
+        let pod = mesh.a.pod_in("billing")?;
+        mesh.route_billing()?;
+        wait_source(pod.ns(), PARTNER, mesh.hub1.address())?;
+        // The exit node has no route of its own to these, as in a cloud or with a VPN's routing table.
+        for address in [Ipv4Addr::new(172, 31, 9, 9), Ipv4Addr::new(100, 100, 1, 2)] {
+            lab.underlay().ip(&format!("addr add {address}/32 dev lo"))?;
+            let server = SocketAddr::from((address, PORT));
+            let _server = Server::start_at(lab.underlay(), "private", server)?;
+            Probe::tcp(pod.ns(), server).ensure_blocked()?;
+            mesh.a.route(&format!("add {address}/32 --via hub1"))?;
+            wait_source(pod.ns(), server, mesh.hub1.address())?;
+        }
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
 fn exit_forwards_only_to_the_destinations_of_its_routes() {
     run_in_lab(|lab| {
         let mesh = ExitMesh::new(lab, &[PLAINTEXT])?;
