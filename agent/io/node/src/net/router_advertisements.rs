@@ -1,4 +1,4 @@
-//! Keeps the IPv6 default routes of a node when it begins to forward.
+//! Keeps the IPv6 default routes of a node when it begins to forward, and while it forwards only for pods.
 //!
 //! Switching IPv6 forwarding on, even for one device, deletes the default routes that came from router
 //! advertisements. The kernel spares only the devices whose setting `accept_ra` is 2.
@@ -22,24 +22,25 @@ const LOOPBACK: &str = "lo";
 pub(super) fn keep_on_foreign_devices(sysctls: &Sysctls, names: &Names) -> io::Result<()> {
     for device in sysctls.devices(IpFamily::V6)? {
         let is_foreign = device != ALL_DEVICES && device != LOOPBACK && !is_own_device(names, &device);
-        if is_foreign && would_lose_advertisements(sysctls, &device)? {
+        if is_foreign && depends_on_forwarding(sysctls, &device, DISABLED)? {
             accept_always(sysctls, &device)?;
         }
     }
     Ok(())
 }
 
-/// Returns whether a device accepts router advertisements only because it does not forward.
-fn would_lose_advertisements(sysctls: &Sysctls, device: &str) -> io::Result<bool> {
+/// Returns whether a device accepts router advertisements only while it does not forward, and its switch for
+/// forwarding has this value.
+pub(super) fn depends_on_forwarding(sysctls: &Sysctls, device: &str, switch: &str) -> io::Result<bool> {
     let accept_ra = sysctls.read(SysctlKey::for_device(IpFamily::V6, device, ACCEPT_RA).path())?;
     if accept_ra.as_deref() != Some(ACCEPT_UNLESS_FORWARDING) {
         return Ok(false);
     }
     let forwarding = sysctls.read(SysctlKey::for_device(IpFamily::V6, device, FORWARDING).path())?;
-    Ok(forwarding.as_deref() == Some(DISABLED))
+    Ok(forwarding.as_deref() == Some(switch))
 }
 
-fn accept_always(sysctls: &Sysctls, device: &str) -> io::Result<()> {
+pub(super) fn accept_always(sysctls: &Sysctls, device: &str) -> io::Result<()> {
     match sysctls.write(&SysctlKey::for_device(IpFamily::V6, device, ACCEPT_RA), ACCEPT_ALWAYS) {
         // Another program has removed the device meanwhile, so it has no routes to lose.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),

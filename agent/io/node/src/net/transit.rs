@@ -50,6 +50,8 @@ enum Switch {
 pub(super) struct Transit {
     /// The filter of the last update.
     filter: TransitFilter,
+    /// The devices that may get router advertisements, while the agent has enabled IPv6 forwarding.
+    ipv6_uplinks: Vec<String>,
 }
 
 impl Transit {
@@ -59,11 +61,20 @@ impl Transit {
     }
 
     /// Returns whether another program has changed the switch of a whole family whose packets are filtered. The kernel
-    /// does not report that for IPv6, if forwarding stays on.
+    /// does not report that for IPv6, if forwarding stays on. It reports no change of `accept_ra` either.
     pub(super) fn has_switch_changed(&self, sysctls: &Sysctls) -> bool {
         let differs = |family, expected| read(sysctls, &node_key(family)).ok() != Some(expected);
         (self.filter.ipv4_passed.is_some() && differs(IpFamily::V4, Switch::Off))
             || (self.filter.ipv6_passed.is_some() && differs(IpFamily::V6, Switch::ForPods))
+            || self.deaf_uplinks(sysctls).next().is_some()
+    }
+
+    /// Returns the devices that ignore router advertisements only because the agent has enabled forwarding. `ifup`
+    /// sets `accept_ra` back to 1.
+    fn deaf_uplinks(&self, sysctls: &Sysctls) -> impl Iterator<Item = &String> {
+        self.ipv6_uplinks.iter().filter(move |device| {
+            router_advertisements::depends_on_forwarding(sysctls, device, FOR_PODS).unwrap_or(false)
+        })
     }
 
     /// Returns whether another program may have changed or deleted the filter.
@@ -106,6 +117,11 @@ impl Transit {
         }
         if enables_ipv6 {
             enable_ipv6(sysctls, options.names)?;
+        }
+        let uplinks = devices.into_iter().filter(|(_, device)| limits_ipv6 && device.master.is_none());
+        self.ipv6_uplinks = uplinks.map(|(name, _)| name).collect();
+        for device in self.deaf_uplinks(sysctls) {
+            router_advertisements::accept_always(sysctls, device).map_err(accept_ra_error)?;
         }
         Ok(())
     }
@@ -158,9 +174,12 @@ fn devices_switched_on(
 }
 
 fn enable_ipv6(sysctls: &Sysctls, names: &Names) -> Result<(), KernelError> {
-    router_advertisements::keep_on_foreign_devices(sysctls, names)
-        .map_err(|error| KernelError::Step { step: "set accept_ra to 2".to_owned(), error })?;
+    router_advertisements::keep_on_foreign_devices(sysctls, names).map_err(accept_ra_error)?;
     keeping_ipv6_devices(sysctls, || enable(sysctls, &node_key(IpFamily::V6)))
+}
+
+fn accept_ra_error(error: io::Error) -> KernelError {
+    KernelError::Step { step: "set accept_ra to 2".to_owned(), error }
 }
 
 /// Runs a change of the IPv6 switch of `all`, and then restores the settings of single devices that it overwrites.

@@ -73,6 +73,10 @@ fn node_keeps_its_router_and_masquerades_pods() {
         ensure!(probe::reach(pod.ns(), OUTSIDE, "outside")?.client.ip().to_string() == "2001:db8::a");
         node.ip("-6 route del default")?;
         advertise(lab, &host)?;
+        // ifup writes this value whenever it starts the uplink.
+        node.sysctl(&format!("net.ipv6.conf.{UPLINK}.accept_ra"), "1")?;
+        node.ip("-6 route del default")?;
+        advertise(lab, &host)?;
         node.ip("link add later type veth")?;
         let accept_ra = |device: &str| node.read_sysctl(&format!("net.ipv6.conf.{device}.accept_ra"));
         ensure!(accept_ra("later")?.trim() == "2", "a later uplink ignores its router");
