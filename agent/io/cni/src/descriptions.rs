@@ -4,12 +4,13 @@
 //! A CNI runtime and `weave attach` pass the description with the ADD. Docker and podman do not, so the agent
 //! asks them when the container has started. A description is in the attachment's file, and ends with it.
 
+use std::collections::BTreeMap;
+
 use weave_proto::local::cni::{Add, AttachmentKey, CniError, ContainerDescription, ErrorCode, PodPort};
 use weave_proto::networks::Network;
 
 use super::attachments::{Attachment, AttachmentFiles, AttachmentKind, FileError};
 use super::docker_names::{endpoint_id, is_endpoint};
-use super::networks::add_networks;
 use super::{AddressAllocator, Cni, PortManager, is_attached_interface};
 
 /// The number of hexadecimal digits in the ID of a container of podman.
@@ -92,6 +93,33 @@ pub(super) fn is_podman_container(key: &AttachmentKey, pod: Option<&str>) -> boo
         && key.container.bytes().all(|byte| byte.is_ascii_hexdigit())
         && pod.is_none()
         && !is_attached_interface(&key.interface)
+}
+
+/// Sets the networks of the containers from the files of their attachments.
+///
+/// A container has one attachment per network, but may send all its packets from one address. So each of its
+/// addresses is a member of all its networks.
+fn add_networks<'a>(containers: &mut [AttachedContainer], files: impl Iterator<Item = &'a Attachment>) {
+    let files: BTreeMap<_, _> = files.map(|file| (&file.key, file)).collect();
+    let mut by_container = BTreeMap::<String, Vec<(usize, Option<Network>)>>::new();
+    for (index, container) in containers.iter().enumerate() {
+        let file = files.get(&container.key);
+        let stored = file.and_then(|file| file.member_of.clone());
+        let network = stored.or_else(|| (container.runtime() == Runtime::Other).then(Network::default));
+        // The key of an endpoint does not name its container.
+        let id = file.and_then(|file| file.sandbox()).unwrap_or(&container.key.container);
+        by_container.entry(id.to_owned()).or_default().push((index, network));
+    }
+
+    for attachments in by_container.values() {
+        // With only some of its networks, a container would lose connections that it may have.
+        let all = attachments.iter().map(|(_, network)| network.clone()).collect::<Option<Vec<_>>>();
+        let Some(all) = all else { continue };
+        for (position, &(index, _)) in attachments.iter().enumerate() {
+            containers[index].networks.clone_from(&all);
+            containers[index].networks.swap(0, position);
+        }
+    }
 }
 
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
