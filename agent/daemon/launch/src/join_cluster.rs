@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use anyhow::{Context as _, Result, bail};
 use tokio::sync::watch;
 use weave_api::control::ControlSocket;
-use weave_api::http::{HttpServer, MapSource};
+use weave_api::http::{BindError, HttpServer, MapSource};
 use weave_controllers::membership::trust;
 use weave_controllers::mesh_settings::restart::Restart;
 use weave_kernel::KernelError;
@@ -44,6 +44,8 @@ pub(super) struct ClusterMembership {
     pub(super) served_status: watch::Sender<StatusSnapshot>,
     /// The servers for status and metrics.
     pub(super) servers: task::TaskGroup<()>,
+    /// Why the server for metrics is not among them.
+    pub(super) unbound_metrics: Option<BindError>,
 }
 
 /// Joins the cluster, and adds its pod CIDR, peers and secret to the plan.
@@ -61,8 +63,16 @@ pub(super) async fn join(
     let (served_status, status) =
         watch::channel(StatusSnapshot::starting(first_status(settings, &loaded.identity)));
     let mut servers = task::TaskGroup::new("servers");
-    for server in HttpServer::bind_all(&settings.http)? {
-        servers.spawn(server.serve(status.clone(), map_source.clone()));
+    let mut unbound_metrics = None;
+    for bound in HttpServer::bind_all(&settings.http) {
+        match bound {
+            Ok(server) => {
+                servers.spawn(server.serve(status.clone(), map_source.clone()));
+            }
+            // Another program would answer the kubelet's probes.
+            Err(error) if error.is_of_status() => return Err(error.into()),
+            Err(error) => unbound_metrics = Some(error),
+        }
     }
 
     let show_waiting = |reason| publish_waiting(&served_status, reason);
@@ -105,6 +115,7 @@ pub(super) async fn join(
         configured_peers,
         served_status,
         servers,
+        unbound_metrics,
     }))
 }
 

@@ -95,7 +95,10 @@ async fn prepare(own: Invocation, turn: Turn, map_source: &MapSource) -> Result<
     let secrets = trust.secrets(settings)?.cached_in(settings.paths.run_dir.join(DERIVED_KEYS));
 
     // In a cluster, the servers have run since the agent began to join.
-    let http_servers = if cluster.is_some() { Vec::new() } else { HttpServer::bind_all(&settings.http)? };
+    let http_servers = match &mut cluster {
+        Some(cluster) => Vec::from_iter(cluster.unbound_metrics.take().map(Err)),
+        None => HttpServer::bind_all(&settings.http),
+    };
     handover::save_http_ports(settings);
 
     let node = NodeNetwork::start(NodeSettings { sysctl_root: settings.paths.proc_sys.clone() })?;

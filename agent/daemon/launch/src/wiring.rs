@@ -23,7 +23,7 @@ use std::sync::Arc;
 use anyhow::{Context, Result};
 use tokio::sync::{mpsc, watch};
 use weave_api::control::ControlSocket;
-use weave_api::http::{HttpServer, MapSource};
+use weave_api::http::{BindError, HttpServer, MapSource};
 use weave_cni_server::Paths;
 use weave_cni_server::attachments::AttachmentFiles;
 use weave_controllers::attachment::lost_pods;
@@ -91,8 +91,8 @@ pub(super) struct Prepared {
     pub(super) loaded: Loaded,
     pub(super) secrets: Secrets,
     pub(super) control: ControlSocket,
-    /// Empty in Kubernetes, where the servers run since the agent began to wait for its cluster.
-    pub(super) http_servers: Vec<HttpServer>,
+    /// The servers that do not run yet. In Kubernetes, they have run since the agent began to wait for its cluster.
+    pub(super) http_servers: Vec<Result<HttpServer, BindError>>,
     /// `None` without `--tcp-port`. After an error, the agent warns and runs without the port.
     pub(super) tcp_listener: Result<Option<tokio::net::TcpListener>, TcpPortError>,
     pub(super) trust: TrustPlan,

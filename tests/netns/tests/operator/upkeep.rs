@@ -54,6 +54,27 @@ fn wait_status(host: &Host, text: &str) -> Result<()> {
 
 #[test]
 #[ignore = "needs root: make test"]
+fn node_works_before_its_metrics_and_status_can_listen() {
+    run_in_lab(|lab| {
+        let host = lab.host("one")?;
+        let other_program = probe::Server::start(&*host.ns()?, "other", 9100)?;
+        // As after a reboot, the node gets this address only from its agent.
+        let flags = ["--metrics-addr=10.32.0.1:6782", "--http-addr=127.0.0.1:9100"];
+        host.launch(&AgentOptions::founder(1, &[]).flags(&flags))?;
+        host.wait_ready()?;
+        host.pod("pod")?;
+        let get = |url: &str| host.ns()?.run(&format!("curl -fsS --noproxy * {url}"));
+        eventually("the metrics are served", || get("http://10.32.0.1:6782/metrics"))?;
+
+        wait_status(&host, "cannot listen on 127.0.0.1:9100")?;
+        drop(other_program);
+        eventually("the status is served", || get("http://127.0.0.1:9100/status"))?;
+        wait_status(&host, "No problems")
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
 fn full_disk_prevents_only_new_pods() {
     run_in_lab(|lab| {
         let (one, other) = (lab.host("one")?, lab.host("other")?);

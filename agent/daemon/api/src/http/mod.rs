@@ -21,21 +21,50 @@ mod routes;
 mod tests;
 
 use std::io;
+use std::time::Duration;
 
+use weave_reporting::notes::{Notes, ProblemKind};
 use weave_settings::{HttpSettings, ListenAddress};
 use weave_status::StatusReceiver;
 
 use listener::BoundedListener;
 pub use map::MapSource;
 
+/// Time between two attempts to listen.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Why a server cannot listen.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot listen on {address} for {purpose}: {error}; choose another address with {flag}, or `off`")]
+#[error(
+    "cannot listen on {address} for {}: {error}; choose another address with {}, or `off`",
+    content.purpose(),
+    content.flag()
+)]
 pub struct BindError {
     address: ListenAddress,
-    purpose: &'static str,
-    flag: &'static str,
+    content: Content,
     error: io::Error,
+}
+
+impl BindError {
+    /// Returns whether this is the server that answers the probes of Kubernetes.
+    pub const fn is_of_status(&self) -> bool {
+        matches!(self.content, Content::Status)
+    }
+
+    /// Tries again until the server listens, and warns meanwhile. The node's own address in the pod CIDR, for
+    /// example, exists only once the agent has created the bridge.
+    pub async fn retry(self, notes: &Notes) -> HttpServer {
+        let kind = if self.is_of_status() { ProblemKind::StatusAddress } else { ProblemKind::MetricsAddress };
+        loop {
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            let bound = HttpServer::bind(self.content, &self.address);
+            notes.set(kind, bound.as_ref().err().map(ToString::to_string));
+            if let Ok(Some(server)) = bound {
+                return server;
+            }
+        }
+    }
 }
 
 /// What a server offers.
@@ -43,6 +72,22 @@ pub struct BindError {
 enum Content {
     Status,
     Metrics,
+}
+
+impl Content {
+    const fn purpose(self) -> &'static str {
+        match self {
+            Self::Status => "status and report",
+            Self::Metrics => "metrics",
+        }
+    }
+
+    const fn flag(self) -> &'static str {
+        match self {
+            Self::Status => "--http-addr",
+            Self::Metrics => "--metrics-addr",
+        }
+    }
 }
 
 /// A server that listens, but does not answer yet.
@@ -55,23 +100,19 @@ pub struct HttpServer {
 impl HttpServer {
     /// Opens the servers of the status and of the metrics, except those whose address is `off`.
     ///
-    /// # Errors
-    /// Returns an error if an address is in use, not of this machine, or not allowed.
-    pub fn bind_all(settings: &HttpSettings) -> Result<Vec<Self>, BindError> {
-        let status = Self::bind(Content::Status, &settings.http_addr)?;
-        let metrics = Self::bind(Content::Metrics, &settings.metrics_addr)?;
-        Ok(status.into_iter().chain(metrics).collect())
+    /// An error stands for a server whose address is in use, not of this machine, or not allowed.
+    pub fn bind_all(settings: &HttpSettings) -> Vec<Result<Self, BindError>> {
+        let servers = [(Content::Status, &settings.http_addr), (Content::Metrics, &settings.metrics_addr)];
+        servers
+            .into_iter()
+            .filter_map(|(content, address)| Self::bind(content, address).transpose())
+            .collect()
     }
 
     fn bind(content: Content, address: &ListenAddress) -> Result<Option<Self>, BindError> {
-        let (purpose, flag) = match content {
-            Content::Status => ("status and report", "--http-addr"),
-            Content::Metrics => ("metrics", "--metrics-addr"),
-        };
         let listener = BoundedListener::bind(address).map_err(|error| BindError {
             address: address.clone(),
-            purpose,
-            flag,
+            content,
             error,
         })?;
         Ok(listener.map(|listener| Self { listener, content }))

@@ -84,7 +84,6 @@ fn is_any_socket_taken(settings: &Settings) -> bool {
 
     let run_dir = &settings.paths.run_dir;
     has_listener(&settings.http.http_addr)
-        || has_listener(&settings.http.metrics_addr)
         || has_listener(&ListenAddress::Unix(run_dir.join(control::SOCKET)))
         || has_listener(&ListenAddress::Unix(run_dir.join(cni::SOCKET)))
 }

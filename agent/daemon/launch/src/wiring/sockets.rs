@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result};
 use tokio::sync::watch;
 use weave_api::control::ControlSocket;
 use weave_api::control::adapter::ControlAdapter;
-use weave_api::http::{HttpServer, MapSource};
+use weave_api::http::{BindError, HttpServer, MapSource};
 use weave_cni_server::server::Server;
 use weave_cni_server::{Cni, pending_dels};
 use weave_controllers::attachment::adapters::{AllocatorAdapter, NodeAdapter, PolicyScope};
@@ -37,7 +37,7 @@ impl Wiring {
     /// Gives the map of workloads its flows, and starts the HTTP servers that do not run yet.
     pub(super) fn spawn_http(
         &mut self,
-        servers: Vec<HttpServer>,
+        servers: Vec<Result<HttpServer, BindError>>,
         map_source: &MapSource,
         policies: &PolicyHandle,
     ) {
@@ -47,8 +47,15 @@ impl Wiring {
             self.log_access.clone(),
             policies.clone(),
         ));
-        for server in servers {
-            let serving = server.serve(self.status.clone(), map_source.clone());
+        for bound in servers {
+            let (status, map_source, notes) = (self.status.clone(), map_source.clone(), self.notes.clone());
+            let serving = async move {
+                let server = match bound {
+                    Ok(server) => server,
+                    Err(error) => error.retry(&notes).await,
+                };
+                server.serve(status, map_source).await;
+            };
             self.spawn_endless("an HTTP server", EarlyEnd::Unexpected, serving);
         }
     }

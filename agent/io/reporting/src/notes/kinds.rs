@@ -364,6 +364,10 @@ kinds! {
         UnappliedSettings: Warning,
         /// A rule of DNAT diverts the TCP port for control connections.
         DivertedTcpPort: Warning,
+        /// The agent cannot listen on the address for its status.
+        StatusAddress: Warning,
+        /// The agent cannot listen on the address for its metrics.
+        MetricsAddress: Warning,
         /// A route through other nodes has no working exit node, or fails on this node.
         BrokenRoutes: BrokenRoute,
         /// A route works, but one of its exit nodes does not.
