@@ -123,6 +123,7 @@ impl AddPlan<'_> {
             subnet: plan::subnet(self.add.given.as_ref(), &self.bridge),
             broadcast: plan::broadcast(self.add.given.as_ref(), &self.bridge),
             routes: self.ipv4_routes.clone(),
+            has_standby_routes: self.is_detachable(),
             mtu: self.mtu,
         }
     }
@@ -138,8 +139,14 @@ impl AddPlan<'_> {
             subnet: Some(range.cidr()),
             broadcast: None,
             routes: routes.to_vec(),
+            has_standby_routes: self.is_detachable(),
             mtu: self.mtu,
         })
+    }
+
+    /// Returns whether `weave detach` or `podman network disconnect` can remove the container's interfaces.
+    fn is_detachable(&self) -> bool {
+        super::is_attached_interface(&self.add.key.interface) || self.add.member_of.is_some()
     }
 
     /// Returns whether the pod needs a route to the agent's DNS server. A default route is not enough, because a

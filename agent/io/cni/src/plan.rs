@@ -205,6 +205,8 @@ pub(super) struct PodPlan {
     pub(super) broadcast: Option<Ipv4Addr>,
     /// Routes through the gateway.
     pub(super) routes: Vec<Route>,
+    /// Whether the container can lose an earlier interface of weave while it runs, and then needs this one's routes.
+    pub(super) has_standby_routes: bool,
     pub(super) mtu: u32,
 }
 

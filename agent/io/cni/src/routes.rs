@@ -12,8 +12,8 @@
 //! only its own source address. As on any host with several addresses, a UDP server must reply from the
 //! address that received the request (`IP_PKTINFO`).
 //!
-//! A further interface of `weave attach` also gets *standby* routes: copies of the routes through the same
-//! gateway, with a higher metric. So the container keeps its network if the first address is detached.
+//! A further interface of `weave attach` or podman also gets *standby* routes: copies of the routes through the
+//! same gateway, with a higher metric. So the container keeps its network if the first address is detached.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -33,7 +33,6 @@ use weave_proto::local::cni::Route;
 use weave_proto::ports::DNS_ADDRESS;
 use weave_proto::{Cidr, Ipv6Range};
 
-use super::is_attached_interface;
 use super::plan::{PodPlan, additional_routes, default_destination};
 
 /// The destinations of multicast and broadcast in IPv4. Without a route of their own, they follow a pod's
@@ -104,9 +103,9 @@ fn plan_next_to_others(plan: &PodPlan, index: u32, others: &[Route]) -> Result<R
 }
 
 /// Returns the changes that copy the routes through the same gateway to a further interface of
-/// `weave attach`. Other interfaces get none.
+/// `weave attach` or podman. Other interfaces get none.
 fn standby_routes(plan: &PodPlan, index: u32, others: &[Route]) -> Result<Vec<ChangeRequest>, KernelError> {
-    if !is_attached_interface(&plan.interface) {
+    if !plan.has_standby_routes {
         return Ok(Vec::new());
     }
     let gw = Some(plan.gateway);
