@@ -154,7 +154,7 @@ fn collect(
     let source_pod_ping = ping_pod(agent, &from);
     let destination_pod_ping = ping_pod(agent, &to);
 
-    let policies = policies::evaluate(agent, status, &from, &to, content).transpose();
+    let policies = policies::evaluate(agent, status, [&from, &to], content, addressed.ip()).transpose();
     Ok(Evidence {
         from,
         to,

@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use weave_policy::{ClusterState, Connection, Direction, Endpoint, Protocol};
+use weave_policy::{ClusterState, Connection, Decision, Direction, Endpoint, Protocol};
 use weave_proto::local::control::PodSelection;
 use weave_proto::local::status::Status;
 use weave_proto::peer::trace::PacketContent;
@@ -34,15 +34,16 @@ pub(super) enum PolicyDecision {
 }
 
 /// Returns the decisions of the network policies. `None` if there are no policies and no separate networks.
+/// `addressed` is where the packet was sent, before any translation.
 ///
 /// # Errors
 /// Returns an error if the agent may have policies, but has not sent them.
 pub(super) fn evaluate(
     agent: &AgentClient,
     status: &Status,
-    from: &TraceEnd,
-    to: &TraceEnd,
+    [from, to]: [&TraceEnd; 2],
     content: PacketContent,
+    addressed: IpAddr,
 ) -> Result<Option<PolicyVerdict>, ClientError> {
     let addresses =
         [from.address, status.node.to_ipv4(from.address), to.address, status.node.to_ipv4(to.address)];
@@ -69,7 +70,13 @@ pub(super) fn evaluate(
         },
         port: port_of(content),
     };
-    let Judgement { verdict, hint, is_uncertain } = secondary.judge(cluster, &resolved, &connection);
+    let Judgement { mut verdict, mut hint, is_uncertain } = secondary.judge(cluster, &resolved, &connection);
+    // A published port is open to the containers of other networks.
+    let is_published = addressed != to.address && endpoint(cluster, status, addressed).pod.is_none();
+    if is_published && matches!(verdict.ingress, Decision::Separated(_)) {
+        verdict.ingress = Decision::Unrestricted;
+        hint = hint.filter(|_| !verdict.is_allowed());
+    }
 
     let second_network = |end: &Endpoint<'_>, direction| {
         let note = end.pod.and_then(|pod| second_network_note(agent, cluster, pod, direction));

@@ -160,8 +160,9 @@ fn released_fields_of_a_trace_exist() {
 /// Returns the step for the policies, if the agent refuses to send them with `code`.
 fn policy_step_after(code: FailureCode) -> Option<steps::TraceStep> {
     let mut traced = evidence(TraceAnswer::Missing);
-    let evaluate =
-        |agent: &AgentClient| policies::evaluate(agent, &sample(), &traced.from, &traced.to, traced.content);
+    let evaluate = |agent: &AgentClient| {
+        policies::evaluate(agent, &sample(), [&traced.from, &traced.to], traced.content, traced.to.address)
+    };
     traced.policies = with_answer(failure(code), evaluate).transpose();
     evidence::steps(&traced).into_iter().find(|step| step.name == "policy")
 }

@@ -121,7 +121,7 @@ fn networks_of_docker_separate_containers_on_all_nodes() {
             api.wait_reaches(server)?;
         }
         db.wait_reaches(api.address)?;
-        let published = (b.address(), 8081).into();
+        let published = SocketAddr::from((b.address(), 8081));
         stranger.wait_reaches(published)?;
         web.wait_reaches((a.address(), 8080).into())?;
         Probe::tcp(&*b.ns()?, db.address).reply()?;
@@ -142,6 +142,8 @@ fn networks_of_docker_separate_containers_on_all_nodes() {
         let explained = ["the containers share no network", "connect both containers to one network"];
         wait_output(b, "policy why web db 80", &explained)?;
         wait_output(b, "trace stranger db:80", &explained)?;
+        let traced = b.weave(&["trace", "stranger", &published.to_string()])?;
+        ensure!(!traced.contains("FAILED"), "{traced}");
         wait_output(b, "flows", &["denied by separate networks", "denied by an internal network"])?;
         wait_output(a, "policy suggest shop", &["their ends share no network: default/stranger => shop/db"])?;
 
