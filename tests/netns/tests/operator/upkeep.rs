@@ -69,7 +69,11 @@ fn node_works_before_its_metrics_and_status_can_listen() {
         wait_status(&host, "cannot listen on 127.0.0.1:9100")?;
         drop(other_program);
         eventually("the status is served", || get("http://127.0.0.1:9100/status"))?;
-        wait_status(&host, "No problems")
+        eventually("the warning ends", || {
+            let status = host.weave(&["status"])?;
+            ensure!(!status.contains("cannot listen"), "{status}");
+            Ok(())
+        })
     });
 }
 

@@ -143,7 +143,7 @@ fn manual_admits_only_a_node_and_apply_warns_of_a_wrong_selector() {
             let Finished { stderr, .. } = &finished;
             ensure!(stderr.contains("WARNING: NetworkPolicy shop/operator selects no container"), "{stderr}");
             ensure!(
-                stderr.contains("com.docker.compose.service: db}") && !stderr.contains("blog/"),
+                stderr.contains("com.docker.compose.service: db,") && !stderr.contains("blog/"),
                 "{stderr}"
             );
             ensure!(
