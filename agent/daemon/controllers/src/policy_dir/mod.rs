@@ -325,8 +325,7 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         objects.cluster.resolvers.extend(host_resolvers.borrow_and_update().iter());
 
         let changed: BTreeSet<_> = changed_containers.take().into_iter().map(|(key, _)| key).collect();
-        let mut newcomers =
-            if changed.is_empty() && sent.is_some() { Vec::new() } else { known_networks.update(own) };
+        let mut newcomers = known_networks.update(own, &changed);
         newcomers.retain(|_| is_separating && has_other_nodes);
         let newcomers =
             BTreeSet::from_iter(newcomers.into_iter().flat_map(|address| objects.with_twin(address)));

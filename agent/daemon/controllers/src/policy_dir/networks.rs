@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use weave_policy::{Action, ClusterState, Direction, IpBlock, Labels, Peer, Rule, Separation};
 use weave_proto::identity::{COMPOSE_SERVICE, IdentityTable};
+use weave_proto::local::cni::AttachmentKey;
 use weave_proto::networks::{Membership, Network, network_labels};
 use weave_proto::text::abridged;
 use weave_proto::{Cidr, Nickname, PeerName};
@@ -140,19 +141,30 @@ pub(super) fn allowed_outside(cluster: &ClusterState, node: &str) -> BTreeSet<Ip
     allowed.flat_map(|pod| pod.addresses.iter().copied()).collect()
 }
 
-/// The networks that this node's containers had at the last update. `None` before the first.
+/// The address and the networks that each of this node's containers had at the last update. `None` before the first.
 #[derive(Default)]
-pub(super) struct KnownNetworks(Option<BTreeMap<IpAddr, Vec<Network>>>);
+pub(super) struct KnownNetworks(Option<BTreeMap<AttachmentKey, (IpAddr, Vec<Network>)>>);
 
 impl KnownNetworks {
-    /// Notes the present networks. Returns the addresses whose networks are new to the other nodes.
-    pub(super) fn update(&mut self, local: &LocalContainers) -> Vec<IpAddr> {
-        let present: BTreeMap<_, _> =
-            local.values().map(|it| (it.attached.port.address, it.attached.networks.clone())).collect();
-        let earlier = self.0.as_ref().unwrap_or(&present);
-        let changed = present.iter().filter(|&(address, networks)| earlier.get(address) != Some(networks));
-        let changed = changed.map(|(&address, _)| address).collect();
-        self.0 = Some(present);
-        changed
+    /// Notes the present networks of the `changed` containers. Returns the addresses whose networks are new to the
+    /// other nodes.
+    pub(super) fn update(
+        &mut self,
+        local: &LocalContainers,
+        changed: &BTreeSet<AttachmentKey>,
+    ) -> Vec<IpAddr> {
+        let entry = |it: &LocalContainer| (it.attached.port.address, it.attached.networks.clone());
+        let known =
+            self.0.get_or_insert_with(|| local.iter().map(|(key, it)| (key.clone(), entry(it))).collect());
+        let mut newcomers = Vec::new();
+        for key in changed {
+            let earlier = known.remove(key);
+            let Some(present) = local.get(key).map(entry) else { continue };
+            if earlier.as_ref() != Some(&present) {
+                newcomers.push(present.0);
+            }
+            known.insert(key.clone(), present);
+        }
+        newcomers
     }
 }
