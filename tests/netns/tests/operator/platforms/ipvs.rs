@@ -10,7 +10,7 @@ use weave_netns::probe::Probe;
 use weave_netns::vm::{Nic, Vm};
 use weave_netns::{eventually, run_in_lab};
 
-use super::{IP, Nodes, amd64};
+use super::{IP, Nodes, amd64, flow_cache};
 
 const POD_CIDR: &str = "10.32.0.0/12";
 const IPV6_PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, 0);
@@ -91,8 +91,8 @@ fn check(nodes: &Nodes<'_>) -> Result<()> {
             node.node_port(nodes, port).ensure_dropped()?;
         }
     }
-    // Only the newer kernel has the flow cache, which must not keep the stream open.
-    one.check_stream_is_cut(&nodes.api)
+    // Only the newer kernel has the flow cache.
+    one.check_cached_stream_is_cut(&nodes.api)
 }
 
 fn add_policies(nodes: &Nodes<'_>) {
@@ -267,20 +267,22 @@ impl<'a> Node<'a> {
     }
 
     /// The stream has no replies, and its client has no policy. So only a chain after IPVS can stop it.
-    fn check_stream_is_cut(&self, api: &ApiServer) -> Result<()> {
+    fn check_cached_stream_is_cut(&self, api: &ApiServer) -> Result<()> {
         let ingress = json!([{ "ports": [{ "protocol": "UDP", "port": STREAM }] }]);
         put_policy(api, "stream", &json!({ "podSelector": selector("server"), "ingress": ingress }));
         let (server, stranger) = (self.enter("server"), self.enter("stranger"));
         let service = Backend::LocalServer.service(false, STREAM);
         self.vm.run(&format!(
-            "{server} nice socat -u UDP-RECV:{STREAM} /dev/null > /dev/null 2>&1 &
-            {stranger} nice socat -b 100 -u /dev/zero UDP-SENDTO:{service} > /dev/null 2>&1 &"
+            "{server} socat -u UDP-RECV:{STREAM} /dev/null > /dev/null 2>&1 &
+            {stranger} socat -b 100 -u /dev/zero UDP-SENDTO:{service} > /dev/null 2>&1 &"
         ))?;
         let packets_in_a_while = |pod: &str, counter: &str| -> Result<u64> {
             let read = format!("$({pod} cat /sys/class/net/eth0/statistics/{counter})");
             Ok(self.vm.run(&format!("before={read}; sleep 2; echo $(({read} - before))"))?.parse()?)
         };
-        eventually("the stream arrives", || {
+        eventually("the stream is cached", || {
+            let cache = flow_cache(self.vm)?;
+            ensure!(cache["flows"].as_u64() > Some(0), "{cache}");
             ensure!(packets_in_a_while(&server, "rx_packets")? > 0, "nothing arrives");
             Ok(())
         })?;
