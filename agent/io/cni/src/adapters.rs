@@ -77,9 +77,8 @@ pub trait PortManager: Send + Sync + 'static {
     /// Replaces the host ports of all pods. If several pods want one port, the last of them gets it.
     fn set_host_ports(&self, pods: Vec<HostPorts>) -> impl Future<Output = Result<(), Self::Error>> + Send;
 
-    /// Updates the identities of containers and the network policies from
-    /// [`Cni::containers`](crate::Cni::containers), and waits until they are in force. Does nothing by
-    /// default.
+    /// Updates the identities of containers and the network policies from the attachments, and waits until
+    /// they are in force. Does nothing by default.
     fn update_containers(&self) -> impl Future<Output = Result<(), Self::Error>> + Send {
         std::future::ready(Ok(()))
     }
