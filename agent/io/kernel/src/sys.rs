@@ -21,7 +21,7 @@ pub use self::device::{
 pub use self::memory::{prefer_huge_pages, release_free_memory, share_heap_between_threads};
 pub use self::packet::{
     accept_packets_from, accept_packets_with, packet_socket, packet_socket_for_mac, register_for_reading,
-    sending_packet_socket,
+    send_frame_as, sending_packet_socket,
 };
 pub use self::reuseport::{steer_by_byte, steer_by_byte_after_quic};
 pub use self::scheduler::set_sched_slice;

@@ -154,6 +154,9 @@ pub struct Probe {
     /// Whether pod packets may be lost at present. The peer then probes its own paths to this node more
     /// often, too.
     pub urgent: bool,
+    /// Whether the request and its reply take a random one of VXLAN's source ports, as the flows of pods do.
+    /// Only small probes of `fastdp` ask for that.
+    pub varies_port: bool,
 }
 
 /// A reply to a probe.

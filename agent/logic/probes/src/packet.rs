@@ -19,6 +19,9 @@ const VERSION: u8 = 1;
 /// Length of a probe packet without padding, in bytes.
 pub const PROBE_LEN: usize = 16;
 
+/// The [`ProbePacket::len`] of a request that measures loss. Over VXLAN, it and its reply take random source ports.
+pub const LOSS_PROBE_LEN: u32 = 1;
+
 // Positions of the fields.
 const VERSION_OFFSET: usize = 0;
 const KIND_OFFSET: usize = 1;

@@ -1,7 +1,8 @@
 //! The status shows the real packet loss on every kind of path, and warns of it only if the path is faulty.
 //!
-//! The figure covers two minutes, so each test runs its cases side by side, each in a lab of its own.
+//! The figure covers two minutes, so each long test runs its cases side by side, each in a lab of its own.
 
+use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::io::{self, ErrorKind, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -12,8 +13,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use rustix::process::Signal;
 use serde_json::Value;
+use weave_netns::capture::Capture;
+use weave_netns::host::UPLINK;
 use weave_netns::probe::Flow;
-use weave_netns::wait::pause;
+use weave_netns::wait::{pause, until};
 use weave_netns::{Host, Lab, Pair, PathKind, eventually, run_in_lab};
 
 /// The period that the figure covers, and within which a warning must appear.
@@ -62,6 +65,49 @@ fn figure(from: &Host, to: &Host) -> Result<(f64, f64)> {
     let node = nodes.as_array().into_iter().flatten().find(|node| node["name"] == to.name());
     let loss = &node.context("the node is not listed")?["path"]["loss"];
     loss["lost"].as_f64().zip(loss["probes"].as_f64()).with_context(|| format!("no figure in {nodes}"))
+}
+
+/// Captures the probes that a node sends over VXLAN. In the `filter`, `udp[31]` is their kind, and `udp[42:4]` their length.
+fn capture_probes(host: &Host, filter: &str) -> Result<Capture> {
+    let probes = format!("src {} and udp dst port 6784 and udp[28:2] = 0x88b5", host.address());
+    Capture::hex(&*host.ns()?, UPLINK, &format!("{probes} and {filter}"))
+}
+
+/// Waits for `count` packets, and returns the source ports of all captured ones.
+fn source_ports(capture: &Capture, host: &Host, count: usize) -> Result<BTreeSet<u16>> {
+    let sender = format!("{}.", host.address());
+    let port = |line: &String| line.split_once(&sender)?.1.split_once(' ')?.0.parse::<u16>().ok();
+    let read = || Ok(Vec::from_iter(capture.lines().iter().filter_map(port)));
+    Ok(until("enough probes are sent", read, |ports| ports.len() >= count)?.into_iter().collect())
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn dead_link_of_a_bond_shows_as_loss_and_keeps_the_path() {
+    run_in_lab(|lab| {
+        let pair = Pair::new(lab, PathKind::Fastdp)?;
+        let (a, b) = (&*pair.hosts[0], &*pair.hosts[1]);
+        let requests = capture_probes(a, "udp[31] = 1 and udp[42:4] = 1")?;
+        let replies = capture_probes(b, "udp[31] = 2 and udp[42:4] = 1")?;
+        let other_replies = capture_probes(b, "udp[31] = 2 and udp[42:4] != 1")?;
+        let _flow = Flow::udp(pair.one.ns(), pair.other.service(), FLOW_INTERVAL)?;
+
+        // Both nodes run on one kernel, so they have the same port for the probes that do not vary it.
+        let fixed = Vec::from_iter(source_ports(&other_replies, b, 1)?);
+        ensure!(fixed.len() == 1, "{fixed:?}");
+        let path_changes = || a.log().matches("instead of fastdp").count();
+        let earlier_changes = path_changes();
+        let dead_link = format!("udp sport 49152-49184 udp sport & 3 == {}", (fixed[0] + 1) % 4);
+        lab.add_rules("bond", &format!("udp dport 6784 {dead_link} drop"))?;
+
+        until("the figure shows the loss", || figure(a, b), |&(lost, _)| lost >= 8.0)?;
+        for (capture, host) in [(&requests, a), (&replies, b)] {
+            let ports = source_ports(capture, host, 50)?;
+            ensure!(ports.len() > 8 && ports.iter().all(|port| (49152..=49184).contains(port)), "{ports:?}");
+        }
+        ensure!(path_changes() == earlier_changes, "{}", a.log());
+        pair.ensure_methods(["fastdp"; 2])
+    });
 }
 
 #[test]

@@ -190,7 +190,7 @@ impl World {
         };
         self.count_probe(0);
         if back.is_some() {
-            let Probe { peer, path, nonce, packet_len, urgent: _ } = probe;
+            let Probe { peer, path, nonce, packet_len, .. } = probe;
             let incarnation = self.machines[at].disk.starts;
             let reply = ProbeReply { peer, path, nonce, packet_len };
             let delay = self.network.delay() + self.network.delay();

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use weave_paths::{Method, Path, Probe, Via};
-use weave_probes::packet::{Kind, PROBE_LEN, Padding, ProbePacket};
+use weave_probes::packet::{Kind, LOSS_PROBE_LEN, PROBE_LEN, Padding, ProbePacket};
 use weave_proto::PeerName;
 use weave_sessions::ports::{Port, PortChoice};
 
@@ -31,7 +31,7 @@ impl PendingProbe {
     /// Returns whether a reply has the peer, the length and the encryption of this probe.
     pub(super) fn matches_reply(&self, peer: PeerName, reply: ProbePacket, method: Method) -> bool {
         self.probe.peer == peer
-            && self.probe.packet_len == reply.len
+            && request_packet(self.probe).len == reply.len
             && self.probe.path.method.is_encrypted() == method.is_encrypted()
     }
 }
@@ -45,7 +45,7 @@ impl Driver {
         let packet = request_packet(probe);
         let padding = Padding::for_len(probe.packet_len);
         let is_sent = match probe.path.method {
-            Method::FastDp => self.probe_vxlan(probe.peer, packet, padding),
+            Method::FastDp => self.probe_vxlan(probe, packet, padding),
             Method::Sleeve | Method::Quic => self.probe_session(probe, packet, padding),
         };
         if is_sent {
@@ -78,12 +78,15 @@ impl Driver {
     }
 
     /// Sends a probe on a VXLAN device. Returns whether it was sent.
-    fn probe_vxlan(&mut self, peer: PeerName, packet: ProbePacket, padding: Padding) -> bool {
+    fn probe_vxlan(&mut self, probe: Probe, packet: ProbePacket, padding: Padding) -> bool {
+        let peer = probe.peer;
         let Some(vtep) = self.table.vteps.iter().find(|vtep| vtep.peer == peer) else { return false };
         let prober = self.probers.towards(vtep.underlay);
         // A padded probe tests the MTU, so it must arrive whole. Routers fragment only IPv4.
         let sent = if padding.total_len() > PROBE_LEN && vtep.underlay.is_ipv4() {
             prober.send_unfragmented(peer, (vtep.underlay, self.settings.vxlan_port).into(), packet, padding)
+        } else if probe.varies_port {
+            prober.send_from_any_port(peer, packet)
         } else {
             prober.send(peer, packet, padding)
         };
@@ -167,5 +170,6 @@ impl Driver {
 }
 
 const fn request_packet(probe: Probe) -> ProbePacket {
-    ProbePacket { kind: Kind::Request { urgent: probe.urgent }, nonce: probe.nonce, len: probe.packet_len }
+    let len = if probe.varies_port { LOSS_PROBE_LEN } else { probe.packet_len };
+    ProbePacket { kind: Kind::Request { urgent: probe.urgent }, nonce: probe.nonce, len }
 }

@@ -8,7 +8,7 @@ use std::time::Instant;
 use weave_paths::{Method, Path, Probe, ProbeReply};
 use weave_peer::Protocol;
 use weave_probes::frame::ReceivedProbe;
-use weave_probes::packet::{Kind, Padding, ProbePacket};
+use weave_probes::packet::{Kind, LOSS_PROBE_LEN, Padding, ProbePacket};
 use weave_proto::PeerName;
 
 use super::offload_test::TestedPath;
@@ -89,9 +89,13 @@ impl Driver {
         let Some(vtep) = self.table.vteps.iter().find(|vtep| vtep.peer == from) else { return };
         match packet.kind {
             Kind::Request { urgent } => {
-                if let Err(error) =
-                    self.probers.towards(vtep.underlay).send(from, packet.reply(), Padding::None)
-                {
+                let prober = self.probers.towards(vtep.underlay);
+                let sent = if packet.len == LOSS_PROBE_LEN {
+                    prober.send_from_any_port(from, packet.reply())
+                } else {
+                    prober.send(from, packet.reply(), Padding::None)
+                };
+                if let Err(error) = sent {
                     tracing::debug!(peer = %from, %error, "cannot answer a VXLAN probe");
                 }
                 if urgent {

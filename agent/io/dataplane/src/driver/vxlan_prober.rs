@@ -6,6 +6,10 @@
 //! on its own `weave-vx` and answers. Only the firewall rules for UDP 6784 apply to it, so it tests exactly
 //! those. Probes of the NIC's offloads have the same MAC address, but travel [in TCP](weave_probes::tcp).
 //!
+//! The device derives the outer source port from the kernel's flow hash. Of a frame that is not IP, this hash
+//! covers only the protocol that the sender has named. So probes have one port, unless they name another
+//! protocol to [vary it](VxlanProber::send_from_any_port).
+//!
 //! Probes over VXLAN are not authenticated. However, they can only come from addresses that may send VXLAN
 //! packets, and a reply must contain the nonce of the request. Paths that require encryption are not probed
 //! here.
@@ -13,13 +17,14 @@
 use std::collections::VecDeque;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
+use std::ops::Range;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::time::{Duration, Instant};
 
 use tokio::io::unix::AsyncFd;
 use weave_kernel::names::{VXLAN, VXLAN_ID, VXLAN6, probe_mac};
 use weave_kernel::sys;
-use weave_probes::frame::{self, READ_LEN, ReceivedProbe};
+use weave_probes::frame::{self, PROBE_ETHERTYPE, READ_LEN, ReceivedProbe};
 use weave_probes::packet::{PROBE_LEN, Padding, ProbePacket};
 use weave_proto::PeerName;
 use weave_sleeve::vnet::VNET_LEN;
@@ -34,6 +39,9 @@ pub(super) const LARGE_CREATION_TIMEOUT: Duration = Duration::from_secs(30);
 /// A VXLAN header (RFC 7348): the flag that the VNI is valid, and the VNI, each followed by reserved bits.
 const VXLAN_FLAGS: [u8; 4] = [0x08, 0, 0, 0];
 const VXLAN_VNI: [u8; 4] = (VXLAN_ID << u8::BITS).to_be_bytes();
+
+/// EtherTypes that the kernel does not parse. They are so many that their hashes cover all source ports evenly.
+const UNKNOWN_PROTOCOLS: Range<u16> = 0xa000..0xb000;
 
 /// The probers of the two VXLAN devices, by the family of the underlay.
 pub(super) struct VxlanProbers {
@@ -122,7 +130,15 @@ impl VxlanProber {
     /// # Errors
     /// Returns an error if the kernel refuses the frame. `EMSGSIZE` means that it exceeds the device's MTU.
     pub(super) fn send(&mut self, to: PeerName, packet: ProbePacket, padding: Padding) -> io::Result<()> {
-        self.send_frame(&frame::build(self.own, to, packet, padding))
+        self.send_frame(&frame::build(self.own, to, packet, padding), PROBE_ETHERTYPE)
+    }
+
+    /// Like [`Self::send`] without padding, but from a random one of the device's source ports. The frame is the
+    /// same.
+    pub(super) fn send_from_any_port(&mut self, to: PeerName, packet: ProbePacket) -> io::Result<()> {
+        let Range { start, end } = UNKNOWN_PROTOCOLS;
+        let protocol = start + u16::from_ne_bytes(weave_os::random::random_bytes()) % (end - start);
+        self.send_frame(&frame::build(self.own, to, packet, Padding::None), protocol)
     }
 
     /// Like [`Self::send`] to an IPv4 `vtep`, but with the flag DF, because a probe that arrives in fragments
@@ -155,22 +171,23 @@ impl VxlanProber {
         // With one port, a single broken link among several (ECMP) would look like a faulty NIC. Port 0 is
         // reserved.
         let port = u16::from_ne_bytes(weave_os::random::random_bytes()).max(1);
-        self.send_frame(&frame::build_in_tcp(self.own, to, probes, port)?)
+        self.send_frame(&frame::build_in_tcp(self.own, to, probes, port)?, libc::ETH_P_IP as u16)
     }
 
-    fn send_frame(&mut self, frame: &[u8]) -> io::Result<()> {
+    fn send_frame(&mut self, frame: &[u8], protocol: u16) -> io::Result<()> {
         if self.bound.is_none() {
             self.open_socket()?;
         }
         let Some(bound) = &self.bound else { return Err(io::ErrorKind::NotConnected.into()) };
 
-        let sent = rustix::net::send(bound.socket.get_ref(), frame, rustix::net::SendFlags::DONTWAIT);
-        if let Err(rustix::io::Errno::NXIO | rustix::io::Errno::NETDOWN | rustix::io::Errno::NODEV) = sent {
+        let sent = sys::send_frame_as(bound.socket.as_fd(), bound.index, protocol, frame);
+        if let Err(error) = &sent
+            && matches!(error.raw_os_error(), Some(libc::ENXIO | libc::ENETDOWN | libc::ENODEV))
+        {
             // The device is down or was replaced.
             self.bound = None;
         }
-        sent?;
-        Ok(())
+        sent
     }
 
     /// Waits for a probe packet for this node. Does not return while the socket is closed. Cancel-safe.

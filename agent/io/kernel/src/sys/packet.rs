@@ -23,6 +23,7 @@ const IPV6_SOURCE_END_AT: u32 = 34;
 const DEVICE_INDEX_AT: u32 = (libc::SKF_AD_OFF + libc::SKF_AD_IFINDEX) as u32;
 /// The length of the end of a packet that [`accept_packets_with`] examines.
 const TRAILER_LEN: u32 = 16;
+const LINK_ADDRESS_LEN: libc::socklen_t = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
 
 /// Opens a packet socket for Ethernet frames of one type on one interface. Needs a tokio runtime.
 pub fn packet_socket(device: u32, ethertype: u16) -> io::Result<AsyncFd<OwnedFd>> {
@@ -65,15 +66,36 @@ fn unbound_packet_socket() -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-fn bind_packet_socket(fd: OwnedFd, device: u32, ethertype: u16) -> io::Result<OwnedFd> {
+/// Sends a frame without waiting. The kernel takes it for a frame of this `ethertype`, whatever its header says.
+pub fn send_frame_as(socket: BorrowedFd<'_>, device: u32, ethertype: u16, frame: &[u8]) -> io::Result<()> {
+    let address = link_address(device, ethertype)?;
+    // SAFETY: the kernel reads `frame` and `address` with their lengths, and both live until the call returns.
+    let sent = unsafe {
+        libc::sendto(
+            socket.as_raw_fd(),
+            frame.as_ptr().cast(),
+            frame.len(),
+            libc::MSG_DONTWAIT,
+            (&raw const address).cast(),
+            LINK_ADDRESS_LEN,
+        )
+    };
+    if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
+}
+
+fn link_address(device: u32, ethertype: u16) -> io::Result<libc::sockaddr_ll> {
     // SAFETY: all-zero is a valid value of this plain C structure.
     let mut address: libc::sockaddr_ll = unsafe { zeroed() };
     address.sll_family = libc::AF_PACKET as libc::c_ushort;
     address.sll_protocol = ethertype.to_be();
     address.sll_ifindex = i32::try_from(device).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
-    let len = size_of::<libc::sockaddr_ll>() as libc::socklen_t;
-    // SAFETY: the kernel reads `len` bytes of `address`, which lives until the call returns.
-    os_result(unsafe { libc::bind(fd.as_raw_fd(), (&raw const address).cast(), len) })?;
+    Ok(address)
+}
+
+fn bind_packet_socket(fd: OwnedFd, device: u32, ethertype: u16) -> io::Result<OwnedFd> {
+    let address = link_address(device, ethertype)?;
+    // SAFETY: the kernel reads `address` with its length, and it lives until the call returns.
+    os_result(unsafe { libc::bind(fd.as_raw_fd(), (&raw const address).cast(), LINK_ADDRESS_LEN) })?;
     Ok(fd)
 }
 

@@ -3,6 +3,11 @@
 //!
 //! Small probes test whether a path replies. A path that replies also gets large ones, which test its MTU. A
 //! path with traffic that has lost a probe gets extra ones, which measure its [loss](super::loss).
+//!
+//! A bond or an ECMP route chooses a link by the UDP ports. VXLAN spreads the flows of pods over many source
+//! ports, so the probes that measure its loss vary their port, too. After a lost one, the regular probes keep
+//! to one port until a reply arrives. So a dead link among several causes loss, but a path goes down and
+//! returns only with the link of that one port. An encrypted tunnel has the same ports for all its packets.
 
 use std::time::Instant;
 
@@ -30,6 +35,7 @@ struct LivenessProbes {
     suspect: SuspectPolicy,
     /// Whether they inform the peer that packets may be lost.
     urgent: bool,
+    varies_port: bool,
 }
 
 impl Overlay {
@@ -53,8 +59,10 @@ impl Overlay {
             let Some(path) = state.paths.get_mut(&id) else { continue };
 
             let is_fair_sample = is_fair_sample(id, &path.health, now);
+            let varies_port = id == PathId::FASTDP && usage == Usage::InUse && is_fair_sample;
+            let probes = LivenessProbes { rate, suspect, urgent, varies_port };
             let nonce = self.next_nonce;
-            timers.push(self.probe_liveness(peer, path, LivenessProbes { rate, suspect, urgent }, now));
+            timers.push(self.probe_liveness(peer, path, probes, now));
             let has_sent = self.next_nonce != nonce;
 
             // An idle path that is only kept alive may be metered, so it gets no large probes.
@@ -87,7 +95,7 @@ impl Overlay {
         probes: LivenessProbes,
         now: Instant,
     ) -> ProbeTimer {
-        let LivenessProbes { rate, suspect, urgent } = probes;
+        let LivenessProbes { rate, suspect, urgent, varies_port } = probes;
         let interval = self.budget.interval(rate);
         let at = state.health.next_probe_at(rate, interval, suspect);
         if at > now {
@@ -99,7 +107,7 @@ impl Overlay {
 
         let nonce = self.next_nonce;
         state.health.on_probe_sent(nonce, now);
-        self.send(Probe { peer, path: state.path, nonce, packet_len: SMALLEST_PROBE, urgent });
+        self.send(Probe { peer, path: state.path, nonce, packet_len: SMALLEST_PROBE, urgent, varies_port });
         ProbeTimer::on_time(state.health.next_probe_at(rate, interval, suspect))
     }
 
@@ -125,7 +133,7 @@ impl Overlay {
         }
         let nonce = self.next_nonce;
         if let Some(packet_len) = state.pmtu.poll(nonce, usage, &state.health, now) {
-            self.send(Probe { peer, path: state.path, nonce, packet_len, urgent: false });
+            self.send(Probe { peer, path: state.path, nonce, packet_len, urgent: false, varies_port: false });
         }
         ProbeTimer::on_time(state.pmtu.due())
     }
@@ -147,7 +155,8 @@ impl Overlay {
             }
             let nonce = self.next_nonce;
             meter.on_probe_sent(nonce, now);
-            self.send(Probe { peer, path, nonce, packet_len: EXTRA_PROBE_LEN, urgent: false });
+            let varies_port = id == PathId::FASTDP;
+            self.send(Probe { peer, path, nonce, packet_len: EXTRA_PROBE_LEN, urgent: false, varies_port });
         }
         meter.extra_probe_at(now).map(ProbeTimer::on_time)
     }
@@ -161,8 +170,10 @@ impl Overlay {
 
 /// Returns whether a small probe that is sent now counts for the path's loss.
 ///
-/// Without a reply since the last probe, `sleeve` sends on two ports, so that probe is less likely to be lost.
+/// Without a reply since the last probe, `sleeve` sends on two ports and `fastdp` keeps to one, so that probe
+/// does not stand for the packets of pods.
 fn is_fair_sample(path: PathId, health: &Health, now: Instant) -> bool {
     let has_recent_reply = health.last_reply.is_some_and(|reply| now < reply + MAX_SILENCE);
-    health.has_reply_since_last_probe() || (has_recent_reply && path != PathId::SLEEVE)
+    let changes_ports = path == PathId::SLEEVE || path == PathId::FASTDP;
+    health.has_reply_since_last_probe() || (has_recent_reply && !changes_ports)
 }

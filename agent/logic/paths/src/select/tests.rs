@@ -74,6 +74,8 @@ struct Simulation {
     open: BTreeMap<(PeerName, Path), u32>,
     /// Lost packets per thousand, in each direction.
     loss: u64,
+    /// Lost probes per thousand among those that vary their port, because a link of a bond is faulty.
+    other_ports_loss: u64,
     /// The time that a reply takes in addition to [`ROUND_TRIP`].
     delay: Duration,
     /// The processor time per probe. All nodes share one processor.
@@ -109,6 +111,7 @@ impl Simulation {
             peers: BTreeMap::new(),
             open: BTreeMap::new(),
             loss: 0,
+            other_ports_loss: 0,
             delay: Duration::ZERO,
             probe_cost: Duration::ZERO,
             free_at: start,
@@ -184,10 +187,11 @@ impl Simulation {
     }
 
     fn transmit(&mut self, probe: Probe) {
-        let Probe { peer, path, nonce, packet_len, urgent: _ } = probe;
+        let Probe { peer, path, nonce, packet_len, varies_port, .. } = probe;
         self.sent.push((self.now, probe));
         let fits = self.open.get(&(peer, path)).is_some_and(|largest| packet_len <= *largest);
-        if fits && !self.loses() && !self.loses() {
+        let takes_bad_link = varies_port && self.other_ports_loss > 0 && self.happens(self.other_ports_loss);
+        if fits && !takes_bad_link && !self.loses() && !self.loses() {
             let reply = ProbeReply { peer, path, nonce, packet_len };
             self.free_at = self.free_at.max(self.now) + self.probe_cost;
             self.replies.insert((self.free_at + ROUND_TRIP + self.delay, nonce), reply);
@@ -195,8 +199,12 @@ impl Simulation {
     }
 
     fn loses(&mut self) -> bool {
+        self.happens(self.loss)
+    }
+
+    fn happens(&mut self, per_thousand: u64) -> bool {
         self.random = self.random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(0x1405_7b7e_f767_814f);
-        (self.random >> 33) % 1000 < self.loss
+        (self.random >> 33) % 1000 < per_thousand
     }
 
     fn run(&mut self, time: Duration) {

@@ -83,6 +83,24 @@ proptest! {
         prop_assert!(!sim.warns());
     }
 
+    /// The worst case is a dead link of two, which loses three of four round trips.
+    #[test]
+    fn bad_link_of_a_bond_causes_a_warning_and_no_other_path(seed: u64, loss in 75_u64..=750) {
+        let mut sim = Simulation::with(&[FASTDP, SLEEVE]);
+        sim.random = seed;
+        sim.run(secs(10));
+        let history = sim.history.clone();
+        sim.other_ports_loss = loss;
+        prop_assert!(sim.warns_within(2 * TWO_MINUTES), "{:?}", sim.figure());
+        sim.run(secs(1800));
+        prop_assert_eq!(&sim.history, &history);
+        prop_assert_eq!((sim.path(), sim.mtu()), (Some(FASTDP), Some(MAX_PACKET)));
+
+        let figure = sim.figure().unwrap();
+        let per_thousand = u64::from(1000 * figure.lost / figure.probes);
+        prop_assert!(per_thousand.abs_diff(loss) < 200, "{figure:?}");
+    }
+
     #[test]
     fn one_percent_causes_no_warning_and_few_extra_probes(seed: u64, loss in 0_u64..=5) {
         let mut sim = Simulation::after_clean_traffic(seed);
@@ -187,6 +205,7 @@ fn idle_path_gets_no_extra_probes_and_no_figure() {
     sim.loss = 200;
     sim.run(secs(600));
     assert_eq!((sim.figure(), sim.extra_probes()), (None, 0));
+    assert!(sim.sent.iter().all(|(_, probe)| !probe.varies_port));
 }
 
 #[test]
