@@ -110,6 +110,26 @@ fn dead_link_of_a_bond_shows_as_loss_and_keeps_the_path() {
     });
 }
 
+/// Otherwise a dead link of a bond would sooner or later get all probes of a test, and the MTU would shrink.
+#[test]
+#[ignore = "needs root: make test"]
+fn size_probes_keep_their_port_until_it_fails() {
+    run_in_lab(|lab| {
+        let pair = Pair::new(lab, PathKind::Fastdp)?;
+        let a = &*pair.hosts[0];
+        let _flow = Flow::udp(pair.one.ns(), pair.other.service(), FLOW_INTERVAL)?;
+        let size_probes = || capture_probes(a, "udp[31] = 1 and udp[42:4] > 1000");
+        // On a busy machine, a late reply also changes the port.
+        let twice_in_a_row = || until("two probes have one port", || source_ports(&size_probes()?, a, 2), |ports| ports.len() == 1);
+        let port = twice_in_a_row()?.pop_first().context("no port")?;
+
+        let capture = size_probes()?;
+        lab.add_rules("bond", &format!("udp dport 6784 udp sport {port} drop"))?;
+        until("a probe has another port", || source_ports(&capture, a, 1), |ports| ports.iter().any(|&other| other != port))
+            .map(drop)
+    });
+}
+
 #[test]
 #[ignore = "needs root: make test STAGE=long"]
 fn long_timed_figure_and_warning_follow_the_real_loss() {

@@ -387,6 +387,7 @@ impl Driver {
         }
         self.underlay_checked = now;
         self.offload_tests.retain_peers(|peer| self.table.route(peer).is_some());
+        self.probers.ipv4.retain_peers(|peer| self.table.route(peer).is_some());
         self.underlay.invalidate();
     }
 

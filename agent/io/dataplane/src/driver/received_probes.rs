@@ -102,7 +102,10 @@ impl Driver {
                     self.emit(DriverEvent::UrgentProbe(from));
                 }
             }
-            Kind::Reply => self.on_probe_reply(from, packet, Method::FastDp),
+            Kind::Reply => {
+                self.probers.towards(vtep.underlay).handle_reply(from, packet.nonce);
+                self.on_probe_reply(from, packet, Method::FastDp);
+            }
             Kind::KeyConfirmation => {}
         }
     }

@@ -14,7 +14,7 @@
 //! packets, and a reply must contain the nonce of the request. Paths that require encryption are not probed
 //! here.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::ops::Range;
@@ -80,6 +80,14 @@ pub(super) struct VxlanProber {
     needed_since: Option<Instant>,
     /// The further probes of the last frame.
     received: VecDeque<ReceivedProbe>,
+    last_size_probes: BTreeMap<PeerName, SizeProbe>,
+}
+
+/// A probe of [`VxlanProber::send_unfragmented`].
+struct SizeProbe {
+    nonce: u64,
+    source_port: u16,
+    is_answered: bool,
 }
 
 /// A packet socket, bound to the device with this interface index.
@@ -90,7 +98,7 @@ struct BoundSocket {
 
 impl VxlanProber {
     pub(super) const fn new(device: &'static str, own: PeerName) -> Self {
-        Self { device, own, bound: None, needed_since: None, received: VecDeque::new() }
+        Self { device, own, bound: None, needed_since: None, received: VecDeque::new(), last_size_probes: BTreeMap::new() }
     }
 
     /// Opens the socket if needed. A missing device is no failure until it has been needed for
@@ -146,14 +154,20 @@ impl VxlanProber {
     ///
     /// The device can set DF only for all packets. Those of pods must still pass until the MTU is known, and
     /// IPv6 needs 1280 bytes on any path. So this function writes the VXLAN header (RFC 7348) itself.
+    ///
+    /// The source port stays as long as it gets replies. With a new one each time, all probes of a test would now
+    /// and then take a dead link of a bond, and the MTU would shrink.
     pub(super) fn send_unfragmented(
-        &self,
+        &mut self,
         to: PeerName,
         vtep: SocketAddr,
         packet: ProbePacket,
         padding: Padding,
     ) -> io::Result<()> {
-        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+        let answered = self.last_size_probes.remove(&to).filter(|probe| probe.is_answered);
+        let bind = |port| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port));
+        // Another program may have taken the port.
+        let socket = bind(answered.map_or(0, |probe| probe.source_port)).or_else(|_| bind(0))?;
         // This datagram bypasses the VXLAN device, so the kernel does not apply that device's MTU.
         if padding.total_len() > sys::device_mtu(socket.as_fd(), self.device)? as usize {
             return Err(rustix::io::Errno::MSGSIZE.into());
@@ -163,7 +177,20 @@ impl VxlanProber {
         let frame = frame::build(self.own, to, packet, padding);
         let datagram = [&VXLAN_FLAGS[..], &VXLAN_VNI, &frame[VNET_LEN..]].concat();
         socket.send_to(&datagram, vtep)?;
+        let source_port = socket.local_addr()?.port();
+        self.last_size_probes.insert(to, SizeProbe { nonce: packet.nonce, source_port, is_answered: false });
         Ok(())
+    }
+
+    /// Notes a reply, which may be that to the last probe of [`Self::send_unfragmented`].
+    pub(super) fn handle_reply(&mut self, from: PeerName, nonce: u64) {
+        if let Some(probe) = self.last_size_probes.get_mut(&from) {
+            probe.is_answered |= probe.nonce == nonce;
+        }
+    }
+
+    pub(super) fn retain_peers(&mut self, is_known: impl Fn(PeerName) -> bool) {
+        self.last_size_probes.retain(|&peer, _| is_known(peer));
     }
 
     /// Sends probes as one TCP packet, whose checksums and segments the NIC computes if it can.
