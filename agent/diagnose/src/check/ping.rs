@@ -13,13 +13,17 @@
 //!
 //! The kernel of the other node replies, so this works without an agent there. With IPv6, the headers are 20
 //! bytes longer.
+//!
+//! Each IPv4 ping has a new flow hash, from which VXLAN derives its source port. So the pings spread over the
+//! links of a bond or an ECMP route, as the flows of pods do. The replies keep to one link, so the other node's
+//! pings test that direction.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::time::Duration;
 
-use etherparse::{IcmpEchoHeader, Icmpv4Header, Icmpv4Type, Icmpv6Header, Icmpv6Type, Ipv4Header};
+use etherparse::{IcmpEchoHeader, Icmpv4Header, Icmpv4Type, Icmpv6Header, Icmpv6Type, IpNumber, Ipv4Header};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, ipproto, sockopt};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -108,6 +112,8 @@ impl TestPacket {
 pub struct Pinger {
     socket: AsyncFd<OwnedFd>,
     version: IcmpVersion,
+    from: IpAddr,
+    to: SocketAddr,
 }
 
 impl Pinger {
@@ -134,12 +140,13 @@ impl Pinger {
         // Forbids fragments, and ignores what the kernel remembers about the path. Both families have the
         // same value.
         sys::set_option(socket.as_fd(), level, option, libc::IP_PMTUDISC_PROBE)?;
-        // The flow log leaves out packets with this TTL.
+        // The flow log leaves out packets with the TTL of tests.
         match version {
-            IcmpVersion::V4 => sockopt::set_ip_ttl(&socket, TEST_TTL.into())?,
+            // A raw socket gives its flow hash only to packets that bring their own IP header.
+            IcmpVersion::V4 => sys::set_option(socket.as_fd(), libc::IPPROTO_IP, libc::IP_HDRINCL, 1)?,
             IcmpVersion::V6 => sockopt::set_ipv6_unicast_hops(&socket, Some(TEST_TTL))?,
         }
-        Ok(Self { socket: sys::register_for_reading(socket)?, version })
+        Ok(Self { socket: sys::register_for_reading(socket)?, version, from: from.ip(), to })
     }
 
     /// Sends a packet of `size` bytes up to three times. Returns whether it was answered.
@@ -209,9 +216,23 @@ impl Pinger {
     /// Sends an echo request. One that the kernel refuses, for example without a route, counts as lost.
     fn send(&self, packet: &TestPacket, sequence: u16, payload: &[u8]) {
         let request = self.version.echo_request(IcmpEchoHeader { id: packet.id(), seq: sequence }, payload);
-        if let Err(error) = rustix::net::send(self.socket.get_ref(), &request, SendFlags::DONTWAIT) {
+        if let Err(error) = self.send_as_new_flow(&request) {
             tracing::debug!(%error, len = request.len(), "cannot send a ping");
         }
+    }
+
+    fn send_as_new_flow(&self, request: &[u8]) -> io::Result<()> {
+        let mut packet = Vec::new();
+        if let (IpAddr::V4(from), IpAddr::V4(to)) = (self.from, self.to.ip()) {
+            let len = u16::try_from(request.len()).map_err(io::Error::other)?;
+            let header = Ipv4Header::new(len, TEST_TTL, IpNumber::ICMP, from.octets(), to.octets());
+            Ipv4Header { dont_fragment: true, ..header.map_err(io::Error::other)? }.write(&mut packet)?;
+            // Each `connect` gives the socket a random flow hash.
+            rustix::net::connect(&self.socket, &self.to)?;
+        }
+        packet.extend_from_slice(request);
+        rustix::net::send(&self.socket, &packet, SendFlags::DONTWAIT)?;
+        Ok(())
     }
 
     /// Waits for an echo reply with one of these payloads. Returns `None` at the deadline.
@@ -259,7 +280,7 @@ impl IcmpVersion {
         }
     }
 
-    /// Returns an echo request without its IP header, which the kernel adds.
+    /// Returns an echo request without its IP header.
     fn echo_request(self, echo: IcmpEchoHeader, payload: &[u8]) -> Vec<u8> {
         let mut request = match self {
             Self::V4 => {

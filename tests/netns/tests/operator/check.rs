@@ -176,6 +176,20 @@ fn check_reports_the_loss_of_some_large_packets_and_blames_no_mtu() {
 
 #[test]
 #[ignore = "needs root: make test"]
+fn check_reports_the_loss_on_one_link_of_a_bond() {
+    run_in_lab(|lab| {
+        let pair = Pair::new(lab, PathKind::Fastdp)?;
+        // One of four links drops echo requests. Pings from one source port would all arrive, or all be lost.
+        lab.add_rules("bond", "udp dport 6784 udp sport & 3 == 1 @th,312,8 1 @th,400,8 8 drop")?;
+        let (_, output) = check(&pair.hosts[0], &[])?;
+        ensure_row(&output, &["warning", "a <-> b", "packet loss", "% of the pings", "are lost"])?;
+        ensure!(!output.contains("MTU"), "{output}");
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
 fn check_blames_no_port_if_a_node_drops_the_test_packets_itself() {
     run_in_lab(|lab| {
         let pair = Pair::new(lab, PathKind::Fastdp)?;
