@@ -4,7 +4,7 @@
 //! A start and a [`check`] make the same [`StartPlan`], so a check finds the reasons for which a start is
 //! refused.
 
-use std::net::UdpSocket;
+use std::net::{IpAddr, UdpSocket};
 use std::path::Path;
 
 use anyhow::{Context as _, Result, bail};
@@ -121,19 +121,41 @@ fn check_running_pods(settings: &Settings, loaded: &Loaded) -> Result<()> {
     Ok(())
 }
 
-/// Fails unless the node has the addresses on which the agent must listen.
+/// Fails unless the node has the addresses without which the agent does not start. In Kubernetes, that of the
+/// status is among them, because it answers the kubelet's probes.
 fn check_addresses(settings: &Settings) -> Result<()> {
-    let mut hosts = Vec::from_iter(settings.mesh.host);
-    for address in [&settings.http.http_addr, &settings.http.metrics_addr] {
-        if let ListenAddress::Tcp(address) = address {
-            hosts.push(address.ip());
-        }
+    if let Some(host) = settings.mesh.host {
+        check_address(host)?;
     }
+    if settings.kubernetes.kubernetes
+        && let ListenAddress::Tcp(status) = &settings.http.http_addr
+    {
+        check_address(status.ip())?;
+    }
+    Ok(())
+}
 
-    for host in hosts.into_iter().filter(|host| !host.is_unspecified()) {
+fn check_address(host: IpAddr) -> Result<()> {
+    if !host.is_unspecified() {
         UdpSocket::bind((host, 0)).with_context(|| format!("cannot listen on {host}"))?;
     }
     Ok(())
+}
+
+/// Returns a warning for each HTTP server whose address the node lacks at present.
+fn missing_address_warnings(settings: &Settings) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (content, address) in [("status", &settings.http.http_addr), ("metrics", &settings.http.metrics_addr)]
+    {
+        if let ListenAddress::Tcp(address) = address
+            && let Err(error) = check_address(address.ip())
+        {
+            warnings.push(format!(
+                "{error:#}; the agent will serve its {content} once the node has that address"
+            ));
+        }
+    }
+    warnings
 }
 
 /// Returns a warning if an option gives another secret than the one that the node has saved.
@@ -178,6 +200,7 @@ pub fn check(own: Invocation) -> Result<Vec<String>> {
     let mut warnings = published.warnings(&start.resolved);
     warnings.extend(derived::hidden_peer_warning(&start.resolved.settings, &trust.targets));
     warnings.extend(other_secret_warning(&start.resolved.settings, &trust));
+    warnings.extend(missing_address_warnings(&start.resolved.settings));
     if let Err(error) = check_resolv_conf(&start.resolved.settings) {
         warnings.push(format!("{error:#}"));
     }

@@ -120,13 +120,23 @@ fn size_probes_keep_their_port_until_it_fails() {
         let _flow = Flow::udp(pair.one.ns(), pair.other.service(), FLOW_INTERVAL)?;
         let size_probes = || capture_probes(a, "udp[31] = 1 and udp[42:4] > 1000");
         // On a busy machine, a late reply also changes the port.
-        let twice_in_a_row = || until("two probes have one port", || source_ports(&size_probes()?, a, 2), |ports| ports.len() == 1);
+        let twice_in_a_row = || {
+            until(
+                "two probes have one port",
+                || source_ports(&size_probes()?, a, 2),
+                |ports| ports.len() == 1,
+            )
+        };
         let port = twice_in_a_row()?.pop_first().context("no port")?;
 
         let capture = size_probes()?;
         lab.add_rules("bond", &format!("udp dport 6784 udp sport {port} drop"))?;
-        until("a probe has another port", || source_ports(&capture, a, 1), |ports| ports.iter().any(|&other| other != port))
-            .map(drop)
+        until(
+            "a probe has another port",
+            || source_ports(&capture, a, 1),
+            |ports| ports.iter().any(|&other| other != port),
+        )
+        .map(drop)
     });
 }
 

@@ -1,9 +1,13 @@
 //! Agents stop and start quickly, and work on nodes with common faults: a full or read-only disk, or a conflicting route.
 
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
+use serde_json::Value;
+use weave_netns::api_server::ApiServer;
 use weave_netns::disk::Disk;
+use weave_netns::probe::Probe;
 use weave_netns::wait::ensure_at_most;
 use weave_netns::{AgentOptions, Host, eventually, probe, run_in_lab};
 
@@ -74,6 +78,76 @@ fn node_works_before_its_metrics_and_status_can_listen() {
             ensure!(!status.contains("cannot listen"), "{status}");
             Ok(())
         })
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn node_without_its_http_addresses_restarts_for_new_settings() {
+    run_in_lab(|lab| {
+        let (admin, site) = (lab.host("admin")?, lab.host("site")?);
+        let missing = ["--metrics-addr=192.0.2.77:6782", "--http-addr=192.0.2.77:6784"];
+        admin.found_locked(&["--encrypt=false"])?;
+        site.join(&admin.invite(&[])?, &missing)?;
+        site.wait_path_alive(&admin, "fastdp")?;
+
+        admin.weave(&["set", "encrypt=true"])?;
+        eventually("the site has the new setting", || {
+            let settings: Value = serde_json::from_str(&site.weave(&["settings", "--json"])?)?;
+            ensure!(settings["encrypt"]["value"] == "true", "{}", settings["encrypt"]);
+            Ok(())
+        })?;
+        site.wait_path_alive(&admin, "sleeve")?;
+        wait_status(&site, "cannot listen on 192.0.2.77:6782")?;
+
+        let new = lab.host("new")?;
+        let data_dir = format!("--data-dir={}", new.data_dir().display());
+        let check = new.try_weave(&[&["launch", "--check", "--locked", &data_dir][..], &missing].concat())?;
+        ensure!(check.code == Some(6) && check.output().contains("will serve its metrics once"), "{check:?}");
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn kubernetes_node_works_before_its_metrics_can_listen() {
+    run_in_lab(|lab| {
+        let (api, host) = (ApiServer::start(lab)?, lab.host("one")?);
+        let options = AgentOptions { flags: api.add_node(&host)?, ..AgentOptions::default() }.secret(SECRET);
+        host.launch(&options.flags(&["--metrics-addr=192.0.2.77:6782", "--handover"]))?;
+        host.wait_ready()?;
+        api.start_pod(&host, "pod")?;
+        wait_status(&host, "cannot listen on 192.0.2.77:6782")?;
+
+        // The missing address does not hold up an upgrade.
+        let old = host.launch_successor(&[])?.context("no agent ran")?;
+        eventually("the successor serves the node", || host.probe_startup())?;
+        old.stop()?;
+
+        host.ns()?.ip("address add 192.0.2.77/32 dev lo")?;
+        let scrape = || host.ns()?.run("curl -fsS --noproxy * http://192.0.2.77:6782/metrics");
+        eventually("the metrics are served", scrape).map(drop)
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn container_scrapes_a_mesh_address_only_after_expose() {
+    run_in_lab(|lab| {
+        let (site, hub) = (lab.host("site")?, lab.host("hub")?);
+        let metrics: SocketAddr = "10.32.0.1:6782".parse()?;
+        site.found_locked(&[&format!("--metrics-addr={metrics}")])?;
+        hub.join(&site.invite(&[])?, &[])?;
+        let prometheus = hub.pod("prometheus")?;
+        let scrape = format!("curl -fsS -m 5 --noproxy * http://{metrics}/metrics");
+        eventually("a node scrapes the site", || hub.ns()?.run(&scrape))?;
+
+        let ping = Probe::ping(prometheus.ns(), metrics.ip());
+        eventually("the container reaches the site", || ping.reply())?;
+        ensure!(prometheus.ns().run(&scrape.replace("-m 5", "-m 1")).is_err(), "the metrics are open");
+        wait_status(&site, "Refused")?;
+        site.weave(&["expose"])?;
+        eventually("the container scrapes the site", || prometheus.ns().run(&scrape)).map(drop)
     });
 }
 

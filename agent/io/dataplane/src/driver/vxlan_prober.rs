@@ -98,7 +98,14 @@ struct BoundSocket {
 
 impl VxlanProber {
     pub(super) const fn new(device: &'static str, own: PeerName) -> Self {
-        Self { device, own, bound: None, needed_since: None, received: VecDeque::new(), last_size_probes: BTreeMap::new() }
+        Self {
+            device,
+            own,
+            bound: None,
+            needed_since: None,
+            received: VecDeque::new(),
+            last_size_probes: BTreeMap::new(),
+        }
     }
 
     /// Opens the socket if needed. A missing device is no failure until it has been needed for
