@@ -3,11 +3,12 @@
 #[cfg(test)]
 pub(crate) mod tests;
 
+use std::collections::BTreeSet;
 use std::error::Error;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use weave_cni::restart;
 use weave_proto::local::control::{
@@ -26,6 +27,10 @@ use crate::last_failure;
 
 /// Time limit for the agent's answer. A little longer than the agent's own limit.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(35);
+
+/// How long a busy peer is asked again. An agent accepts a few queries per second from one node, so the
+/// queries of twenty parallel commands can take half a minute.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The most peers that one request sends a query to. Their names take 40 kB of [`MAX_REQUEST`].
 const MAX_PEERS_PER_REQUEST: usize = 2000;
@@ -83,14 +88,13 @@ impl AgentClient {
     }
 
     pub(crate) fn status(&self) -> Result<Status, ClientError> {
-        // Unlike a change, this request can also be repeated if the agent ends while it answers.
-        let answer = self.across_restart(|| self.request(&Request::Status {}))?;
+        let answer = self.fetch(&Request::Status {})?;
         if let Answer::Status(status) = answer { Ok(*status) } else { Err(self.unexpected(&answer)) }
     }
 
     /// Requests the objects on which network policies depend, with at least the selected pods.
     pub(crate) fn policies(&self, pods: PodSelection) -> Result<PolicyObjects, ClientError> {
-        let answer = self.request(&Request::Policies { pods: Some(pods) })?;
+        let answer = self.fetch(&Request::Policies { pods: Some(pods) })?;
         let Answer::Policies(cluster) = answer else { return Err(self.unexpected(&answer)) };
         serde_json::from_value(cluster).map_err(|error| self.malformed(error))
     }
@@ -118,7 +122,7 @@ impl AgentClient {
     }
 
     pub(crate) fn groups(&self) -> Result<Vec<GroupStatus>, ClientError> {
-        let answer = self.request(&Request::Groups {})?;
+        let answer = self.fetch(&Request::Groups {})?;
         if let Answer::Groups(groups) = answer { Ok(groups) } else { Err(self.unexpected(&answer)) }
     }
 
@@ -132,7 +136,8 @@ impl AgentClient {
     pub(crate) fn members(&self, request: MembersRequest) -> Result<MembersAnswer, ClientError> {
         use MembersRequest::{Backup, Preview, PreviousPolicies, ShowPolicies};
         let is_change = !matches!(request, Backup {} | Preview {} | PreviousPolicies {} | ShowPolicies {});
-        let answer = match self.request(&Request::Members { request }) {
+        let request = Request::Members { request };
+        let answer = match if is_change { self.request(&request) } else { self.fetch(&request) } {
             Err(error @ (ClientError::Broken { .. } | ClientError::NoAnswer { .. })) if is_change => {
                 return Err(ClientError::Unconfirmed(error.into()));
             }
@@ -164,15 +169,34 @@ impl AgentClient {
     }
 
     /// Asks peers of the mesh. Calls `on_answer` for each, in the order in which they answer.
+    ///
+    /// A busy peer is asked again. So are those that have not answered when this node's agent restarts.
     pub(crate) fn ask(
         &self,
         query: PeerQuery,
         mut on_answer: impl FnMut(PeerAnswer),
     ) -> Result<(), ClientError> {
-        for peers in query.peers.chunks(MAX_PEERS_PER_REQUEST) {
-            let part = PeerQuery { peers: peers.to_vec(), query: query.query.clone(), ..query };
-            self.ask_once(part, &mut on_answer)?;
-        }
+        let deadline = Instant::now() + BUSY_TIMEOUT;
+        let mut answered = BTreeSet::new();
+        let mut ask_the_rest = || {
+            let rest = Vec::from_iter(query.peers.iter().copied().filter(|peer| !answered.contains(peer)));
+            let mut has_busy_peers = false;
+            for peers in rest.chunks(MAX_PEERS_PER_REQUEST) {
+                let part = PeerQuery { peers: peers.to_vec(), query: query.query.clone(), ..query };
+                self.ask_once(part, &mut |answer| {
+                    // The agent reports this only after it has tried for the whole timeout of the query.
+                    let is_busy = matches!(&answer.result, Err(failure) if failure.code == FailureCode::Busy);
+                    if is_busy && Instant::now() < deadline {
+                        has_busy_peers = true;
+                    } else {
+                        answered.insert(answer.peer);
+                        on_answer(answer);
+                    }
+                })?;
+            }
+            Ok::<_, ClientError>(has_busy_peers)
+        };
+        while self.across_restart(&mut ask_the_rest)? {}
         Ok(())
     }
 
@@ -240,6 +264,11 @@ impl AgentClient {
 
     pub(super) fn malformed(&self, error: impl Into<Box<dyn Error + Send + Sync>>) -> ClientError {
         ClientError::Malformed { socket: self.socket.clone(), error: error.into() }
+    }
+
+    /// Sends a request that changes nothing. It is repeated if the agent restarts before it has answered.
+    fn fetch(&self, request: &Request) -> Result<Answer, ClientError> {
+        self.across_restart(|| self.request(request))
     }
 
     fn request(&self, request: &Request) -> Result<Answer, ClientError> {

@@ -3,20 +3,35 @@
 use std::os::unix::net::UnixListener;
 use std::thread;
 
+use weave_proto::peer::Query;
+use weave_status::samples::peer;
+
 use super::*;
 
 /// Runs `request` against an agent that answers one request, with `answer`.
 pub(crate) fn with_answer<T>(answer: Answer, request: impl FnOnce(&AgentClient) -> T) -> T {
+    with_answers(vec![vec![answer]], request)
+}
+
+/// Runs `request` against an agent that accepts one connection for each list of answers.
+fn with_answers<T>(connections: Vec<Vec<Answer>>, request: impl FnOnce(&AgentClient) -> T) -> T {
     let run_dir = tempfile::tempdir().unwrap();
     let listener = UnixListener::bind(run_dir.path().join(SOCKET)).unwrap();
-    let agent = thread::spawn(move || {
-        let (mut stream, _) = listener.accept().unwrap();
-        BufReader::new(&stream).read_line(&mut String::new()).unwrap();
-        writeln!(stream, "{}", serde_json::to_string(&answer).unwrap()).unwrap();
+    // The thread is not awaited, because a client that makes too few requests would block the test.
+    thread::spawn(move || {
+        for answers in connections {
+            let (mut stream, _) = listener.accept().unwrap();
+            BufReader::new(&stream).read_line(&mut String::new()).unwrap();
+            for answer in answers {
+                writeln!(stream, "{}", serde_json::to_string(&answer).unwrap()).unwrap();
+            }
+        }
     });
-    let result = request(&AgentClient::at(run_dir.path()));
-    agent.join().unwrap();
-    result
+    request(&AgentClient::at(run_dir.path()))
+}
+
+fn announce_restart(agent: &AgentClient) {
+    std::fs::write(agent.run_dir().join(restart::MARKER), "").unwrap();
 }
 
 pub(crate) fn failure(code: FailureCode) -> Answer {
@@ -48,4 +63,37 @@ fn other_answer_than_a_bundle_is_an_error() {
     let other = Answer::Members(MembersAnswer::Accepted(Vec::new()));
     assert!(matches!(bundle_from(other), Err(ClientError::Malformed { .. })));
     assert!(matches!(bundle_from(failure(FailureCode::Internal)), Err(ClientError::Refused(_))));
+}
+
+fn reply(number: u8) -> Answer {
+    Answer::Peer(PeerAnswer { peer: peer(number), result: Ok(number.into()) })
+}
+
+fn done() -> Answer {
+    Answer::Done(Done { message: String::new() })
+}
+
+/// Asks the peers 1 and 2, and returns the answers that the caller gets.
+fn ask_two_peers(agent: &AgentClient) -> Vec<Answer> {
+    let query =
+        PeerQuery { peers: vec![peer(1), peer(2)], query: Query::Version {}, timeout: 1, parallel: 2 };
+    let mut answers = Vec::new();
+    agent.ask(query, |answer| answers.push(Answer::Peer(answer))).unwrap();
+    answers
+}
+
+#[test]
+fn busy_peer_is_asked_again() {
+    let busy = PeerAnswer { peer: peer(2), result: Err(Failure::new(FailureCode::Busy, "busy")) };
+    let connections = vec![vec![Answer::Peer(busy), reply(1), done()], vec![reply(2), done()]];
+    assert_eq!(with_answers(connections, ask_two_peers), [reply(1), reply(2)]);
+}
+
+#[test]
+fn query_continues_after_a_restart_of_the_agent() {
+    let answers = with_answers(vec![vec![reply(1)], vec![reply(2), done()]], |agent| {
+        announce_restart(agent);
+        ask_two_peers(agent)
+    });
+    assert_eq!(answers, [reply(1), reply(2)]);
 }
