@@ -63,6 +63,29 @@ pub(super) fn walk(path: &Path, folders: &mut BTreeSet<PathBuf>, visit: &mut imp
     }
 }
 
+/// Returns a file, or the files below a folder that count as manifests by their names. It reads none of them.
+///
+/// # Errors
+/// Returns an error if a folder cannot be listed.
+pub fn manifest_files(path: &Path) -> io::Result<Vec<PathBuf>> {
+    if !path.is_dir() {
+        return Ok(vec![path.to_owned()]);
+    }
+    let mut files = Vec::new();
+    let mut visited = BTreeSet::new();
+    let mut folders = vec![path.to_owned()];
+    while let Some(folder) = folders.pop() {
+        for entry in new_entries(&folder, &mut visited)?.into_iter().filter(|entry| !is_hidden(entry)) {
+            if entry.is_dir() {
+                folders.push(entry);
+            } else if has_manifest_extension(&entry) {
+                files.push(entry);
+            }
+        }
+    }
+    Ok(files)
+}
+
 /// Calls `visit` for a hidden manifest, or for those below a hidden folder. They do not count, so what
 /// cannot be read is left out.
 fn walk_hidden(path: &Path, folders: &mut BTreeSet<PathBuf>, visit: &mut impl FnMut(&Path, FoundFile)) {

@@ -28,7 +28,7 @@ use weave_policy::{ClusterState, ObjectName};
 
 pub use self::annotations::ignored_annotations;
 use self::files::FoundFile;
-pub use self::files::{has_manifest_extension, is_hidden};
+pub use self::files::{has_manifest_extension, is_hidden, manifest_files};
 use self::reader::Reader;
 pub use self::yaml::{ParseError, first_document};
 

@@ -3,19 +3,26 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use weave_manifests::{Gap, Manifests};
+use weave_manifests::{Gap, Manifests, manifest_files};
 use weave_os::text::{self, MAX_SETTINGS_MIB};
 use weave_proto::peer::members::{MAX_POLICY_BYTES, MAX_POLICY_FILES, PolicyBundle};
+use weave_proto::text::abridged_with;
 
 use crate::error::{CommandError, CommandResult};
 use crate::terminal::Terminal;
 
-/// Returns the manifests unchanged if they are valid. Otherwise fails with all their errors.
+/// The most MiB of manifests that are parsed for a bundle, which takes about a second. It exceeds
+/// [`MAX_POLICY_BYTES`], because files without policies or namespaces stay out of the bundle.
+const MAX_INPUT_MIB: u64 = 4;
+/// The most errors or notes that a command prints. A faulty generator can repeat one for each of its objects.
+const MAX_MESSAGES: usize = 50;
+
+/// Returns the manifests unchanged if they are valid. Otherwise fails with their first errors.
 pub(super) fn without_errors(manifests: Manifests) -> CommandResult<Manifests> {
     if manifests.errors.is_empty() {
         Ok(manifests)
     } else {
-        Err(CommandError::usage(manifests.errors.join("\n")))
+        Err(CommandError::usage(abridged_with("\n", &manifests.errors, MAX_MESSAGES)))
     }
 }
 
@@ -26,8 +33,10 @@ pub(super) fn pack(folder: &Path, terminal: &mut Terminal<'_>) -> CommandResult<
         return Err(refuse(folder, "it is neither a file nor a folder"));
     }
 
+    refuse_oversized_input(folder)?;
+
     let manifests = Manifests::read_objects(&[folder.to_owned()]);
-    terminal.print_notes(manifests.notes.iter().chain(&manifests.namespace_notes()));
+    print_first_notes(&[manifests.notes.clone(), manifests.namespace_notes()].concat(), terminal);
     let manifests = without_errors(manifests)?;
 
     // The bundle has names relative to the folder. A single file keeps only its own name.
@@ -52,6 +61,29 @@ pub(super) fn pack(folder: &Path, terminal: &mut Terminal<'_>) -> CommandResult<
     Ok(bundle)
 }
 
+/// Refuses too much input by the sizes of the files, before any is parsed.
+fn refuse_oversized_input(folder: &Path) -> CommandResult {
+    let files = manifest_files(folder).map_err(|error| refuse(folder, &error.to_string()))?;
+    // The reader reports a file that is missing or unreadable.
+    let bytes: u64 = files.iter().filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum();
+    if bytes <= MAX_INPUT_MIB << 20 {
+        return Ok(());
+    }
+    let reason = format!(
+        "its manifests exceed {MAX_INPUT_MIB} MiB, and policies have a limit of {} MiB: give only the files with \
+         policies and namespaces",
+        MAX_POLICY_BYTES >> 20
+    );
+    Err(refuse(folder, &reason))
+}
+
+fn print_first_notes(notes: &[String], terminal: &mut Terminal<'_>) {
+    terminal.print_notes(notes.iter().take(MAX_MESSAGES));
+    if notes.len() > MAX_MESSAGES {
+        terminal.print_notes([format!("{} more notes are not shown", notes.len() - MAX_MESSAGES)]);
+    }
+}
+
 /// Refuses an applied file that has lost its content, as after a failed download.
 pub(super) fn refuse_emptied_files(folder: &Path, applied: &PolicyBundle) -> CommandResult {
     let (_, gaps) = Manifests::read_with_gaps(folder, &BTreeSet::new());
@@ -67,4 +99,35 @@ pub(super) fn refuse_emptied_files(folder: &Path, applied: &PolicyBundle) -> Com
 
 fn refuse(path: &Path, reason: &str) -> CommandError {
     CommandError::usage(format!("{}: {reason}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{fs, io};
+
+    use super::*;
+
+    /// Packs files with these texts, and returns the error.
+    fn refusal(texts: &[&str]) -> String {
+        let dir = tempfile::tempdir().unwrap();
+        for (index, text) in texts.iter().enumerate() {
+            fs::write(dir.path().join(format!("{index}.yaml")), text).unwrap();
+        }
+        let (out, err) = (&mut io::sink(), &mut io::sink());
+        let mut terminal = Terminal { out, err, is_err_terminal: false, is_interactive: false };
+        pack(dir.path(), &mut terminal).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn oversized_input_is_refused_before_it_is_parsed() {
+        let malformed = format!("]{}", " ".repeat(1 << 20));
+        let error = refusal(&[malformed.as_str(); 4]);
+        assert!(error.contains("exceed 4 MiB") && error.lines().count() == 1, "{error}");
+    }
+
+    #[test]
+    fn only_the_first_errors_are_listed() {
+        let error = refusal(&[&"---\n{kind: NetworkPolicy, metadata: {name: a}, spek: {}}\n".repeat(60)]);
+        assert!(error.lines().count() == MAX_MESSAGES + 1 && error.ends_with("10 more"), "{error}");
+    }
 }
