@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use weave_cni::restart;
+use weave_proto::local::configuration::{Configuration, Edit, Transition};
 use weave_proto::local::control::{
     Answer, Done, Failure, FailureCode, MAX_ANSWER, MAX_REQUEST, PeerAnswer, PeerQuery, PodSelection,
     Request, SOCKET, ServiceAddress,
@@ -49,6 +50,8 @@ pub(crate) enum ClientError {
     Broken { socket: PathBuf, error: io::Error },
     #[error("cannot read the answer of the agent at {} ({error}): do both have the same version?", socket.display())]
     Malformed { socket: PathBuf, error: Box<dyn Error + Send + Sync> },
+    #[error("the agent has restarted before it answered")]
+    Restarted,
     #[error("{0}. The change may have been made, as a whole: check that, or repeat the command")]
     Unconfirmed(Box<Self>),
     #[error(transparent)]
@@ -134,8 +137,11 @@ impl AgentClient {
     /// Sends a request about the member list or the admin key. If the answer to a change is lost, the error is
     /// [`ClientError::Unconfirmed`].
     pub(crate) fn members(&self, request: MembersRequest) -> Result<MembersAnswer, ClientError> {
-        use MembersRequest::{Backup, Preview, PreviousPolicies, ShowPolicies};
-        let is_change = !matches!(request, Backup {} | Preview {} | PreviousPolicies {} | ShowPolicies {});
+        use MembersRequest::{Backup, Configuration, Preview, PreviousPolicies, ShowPolicies, Try};
+        let is_change = !matches!(
+            request,
+            Backup {} | Configuration {} | Preview {} | PreviousPolicies {} | ShowPolicies {} | Try { .. }
+        );
         let request = Request::Members { request };
         let answer = match if is_change { self.request(&request) } else { self.fetch(&request) } {
             Err(error @ (ClientError::Broken { .. } | ClientError::NoAnswer { .. })) if is_change => {
@@ -152,6 +158,39 @@ impl AgentClient {
             return Err(self.malformed("it sent no member list"));
         };
         Ok(*membership)
+    }
+
+    pub(crate) fn configuration(&self) -> Result<Configuration, ClientError> {
+        let MembersAnswer::Configuration(configuration) = self.members(MembersRequest::Configuration {})?
+        else {
+            return Err(self.malformed("it sent no configuration"));
+        };
+        Ok(configuration)
+    }
+
+    /// Lets the agent check an edit. Returns what it would do.
+    pub(crate) fn try_edit(&self, edit: Edit) -> Result<Transition, ClientError> {
+        let MembersAnswer::Tried(transition) = self.members(MembersRequest::Try { edit })? else {
+            return Err(self.malformed("it sent no result of the change"));
+        };
+        Ok(transition)
+    }
+
+    /// Sends a [`MembersRequest::Configure`]. Unlike other changes, it can be repeated if the agent restarts.
+    pub(crate) fn configure(&self, request: &MembersRequest) -> Result<(), ClientError> {
+        let mut was_lost = false;
+        let result = self.across_restart(|| {
+            let result = self.change_members(request.clone());
+            was_lost |= matches!(result, Err(ClientError::Unconfirmed(_)));
+            result
+        });
+        match result {
+            Ok(_) => Ok(()),
+            Err(error @ ClientError::Unconfirmed(_)) => Err(error),
+            // After a lost answer, no later failure proves that nothing was changed.
+            Err(_) if was_lost => Err(ClientError::Unconfirmed(ClientError::Restarted.into())),
+            Err(error) => Err(error),
+        }
     }
 
     /// Requests the present or the previous files of `weave policy apply`. `None` if the agent has none.

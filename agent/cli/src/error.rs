@@ -24,6 +24,8 @@ pub(super) enum Exit {
     NotPermitted = 5,
     /// The agent is ready, but there are problems. Only `status --strict` and `launch --check` return this.
     Problems = 6,
+    /// A dry run has found a difference.
+    WouldChange = 7,
 }
 
 impl From<FailureCode> for Exit {

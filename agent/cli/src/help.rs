@@ -50,7 +50,7 @@ const GROUPS: [(&str, &[&str]); 4] = [
 const HELP_FOOTER: &str = "\
 Usage: weave COMMAND [OPTIONS]. Most need root. `weave COMMAND --help` has options and examples.
 Exit status: 0 success, 1 failure, 2 invalid command line, 3 agent not running, 4 agent not ready,
-5 only root can do that, 6 there are problems (only with `status --strict` and `launch --check`)";
+5 only root can do that, 6 problems (`status --strict`, `launch --check`), 7 a dry run would change";
 
 /// The options that `weave launch -h` shows, and with which `weave launch --help` begins.
 const COMMON_OPTIONS: [&str; 10] = [

@@ -10,12 +10,14 @@ mod api_server_options;
 mod args;
 mod attach;
 mod backend;
+mod change_args;
 mod change_secret;
 mod check;
 mod client;
 mod closed_pipe;
 mod cni_files;
 mod completion;
+mod configuration;
 mod container;
 mod data_dir;
 mod destination;
@@ -325,7 +327,7 @@ fn perform(
         Action::Policy(PolicyAction::Check(args)) => policy::check(&agent, &args, terminal),
         Action::Policy(PolicyAction::Suggest(args)) => policy::suggest(&agent, &args, terminal),
         Action::Policy(PolicyAction::Why(args)) => policy::why(&agent, &args, terminal),
-        Action::Policy(PolicyAction::Apply(args)) => policy::apply(&agent, &args, terminal),
+        Action::Policy(PolicyAction::Apply(args)) => configuration::replace_policies(&agent, &args, terminal),
         Action::Policy(PolicyAction::Show) => policy::show(&agent, terminal),
         Action::Route(action) => route::run(&agent, &action, terminal),
         Action::Set(args) => set::run(&agent, &args, terminal),

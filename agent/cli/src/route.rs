@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use clap::{Args, Subcommand};
 use weave_os::text::trim;
 use weave_proto::Cidr;
-use weave_proto::local::members::{MembersAnswer, MembersRequest};
+use weave_proto::local::configuration::{Edit, RouteEdit};
 use weave_proto::local::status::{ControlTrust, ExitState, RouteStatus, Status};
 use weave_proto::routes::{ALL, Destination, ExitNode, Route};
 use weave_proto::text::abridged;
@@ -22,11 +22,11 @@ use weave_status::render::Table;
 use weave_status::routes::{exit_names, failures, is_confirmed, remedy};
 
 use self::effects::{MAX_NAMED, affected_containers, describe_addition, describe_removal};
+use super::change_args::ChangeArgs;
 use super::client::AgentClient;
+use super::configuration::{Mesh, Scope};
 use super::error::{CommandError, CommandResult};
-use super::members::{
-    AffectedContainer, Details, Goal, Outcome, admin_status, ensure_standalone, report, wait_for_nodes,
-};
+use super::members::{AffectedContainer, Details, Outcome, admin_status, ensure_standalone, report};
 use super::route_lookup;
 use super::terminal::{JsonArgs, Terminal};
 
@@ -48,16 +48,14 @@ Add a route, or replace the exit nodes and the exceptions of the route with the 
 have an address, the longest prefix wins. A mesh can have 64 routes, each with up to 4 exit nodes.
 
 The command names the containers that use the route, and the nodes that have applied it. The exit status is 1 if a node cannot, and 4 \
-if a connected node is late. Absent nodes apply it when they return.";
+if a connected node is late. Absent nodes apply it when they return. A dry run exits with 7 if something would change.";
 
 const IN_KUBERNETES: &str =
     "set the chart's value `routes`, or the ConfigMap weave-net-routes: see docs/tasks/routes.md";
 const NOT_LOCKED: &str =
     "routes need a locked mesh, in which only the admin node can redirect traffic: run `weave lock` first";
 
-/// How long the command waits for the nodes.
-const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long it then waits until this node has found a working exit node, and how often it looks.
+/// How long the command waits after the rollout until this node has found a working exit node, and how often it looks.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -89,7 +87,7 @@ pub(super) struct AddArgs {
     except: Vec<Cidr>,
 
     #[command(flatten)]
-    output: JsonArgs,
+    change: ChangeArgs,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -98,7 +96,7 @@ pub(super) struct RemoveArgs {
     selection: RouteSelection,
 
     #[command(flatten)]
-    output: JsonArgs,
+    change: ChangeArgs,
 }
 
 /// What tells a route from the others.
@@ -130,28 +128,33 @@ fn parse_exception(text: &str) -> Result<Cidr, weave_proto::CidrError> {
 
 pub(super) fn run(agent: &AgentClient, action: &RouteAction, terminal: &mut Terminal<'_>) -> CommandResult {
     match action {
-        RouteAction::Add(args) => report(args.output, terminal, |terminal| add(agent, args, terminal)),
+        RouteAction::Add(args) => report(args.change.output, terminal, |terminal| add(agent, args, terminal)),
         RouteAction::List(output) => list(&agent.status()?, *output, terminal),
         RouteAction::Remove(args) => {
-            report(args.output, terminal, |terminal| remove(agent, &args.selection, terminal))
+            report(args.change.output, terminal, |terminal| remove(agent, args, terminal))
         }
     }
 }
 
 fn add(agent: &AgentClient, args: &AddArgs, terminal: &mut Terminal<'_>) -> CommandResult<Outcome> {
-    let status = status_for_change(agent, terminal)?;
+    let mesh = Mesh::read(agent, status_for_change(agent, terminal)?)?;
     let RouteSelection { to, mut from } = args.selection.clone();
     from.sort();
     from.dedup();
     let except = Vec::from_iter(BTreeSet::from_iter(args.except.iter().copied()));
-    let route = Route { to, via: exit_nodes(&status, &args.via)?, from, except };
-    let (before, after) = change(agent, MembersRequest::AddRoute { route: route.clone() })?;
+    let route = Route { to, via: exit_nodes(&mesh.status, &args.via)?, from, except };
+    let edit = Edit { routes: Some(RouteEdit::Add(route.clone())), ..mesh.edit() };
+    let submitted = mesh.submit(edit, &args.change, Scope::Values, terminal)?;
+    if args.change.dry_run {
+        return submitted.finish(terminal);
+    }
+    let (before, after) = submitted.routes();
 
-    let containers = affected_containers(agent, &status, &route.from, terminal);
+    let containers = affected_containers(agent, &mesh.status, &route.from, terminal);
     if before != after {
         terminal.print_interim(&describe_addition(&route, &before, &containers));
     }
-    let rollout = wait_for_nodes(agent, &status, Goal::Applied, ROLLOUT_TIMEOUT, terminal)?;
+    let outcome = submitted.finish(terminal)?;
     let state = wait_for_exit(agent, &route);
     if before == after {
         terminal.print_notes(state.as_ref().and_then(way_back));
@@ -167,14 +170,22 @@ fn add(agent: &AgentClient, args: &AddArgs, terminal: &mut Terminal<'_>) -> Comm
         )]);
     }
     terminal.print_notes(problems_of_nodes(agent, &route, &containers));
-    let outcome = Outcome::changed_if(before != after);
-    Ok(outcome.with_details(Details::Routes { containers, routes: after }).with_rollout(rollout))
+    Ok(outcome.with_details(Details::Routes { containers, routes: after }))
 }
 
-fn remove(agent: &AgentClient, args: &RouteSelection, terminal: &mut Terminal<'_>) -> CommandResult<Outcome> {
-    let status = status_for_change(agent, terminal)?;
-    let (before, after) =
-        change(agent, MembersRequest::RemoveRoute { to: args.to, from: args.from.clone() })?;
+fn remove(
+    agent: &AgentClient,
+    RemoveArgs { selection: args, change }: &RemoveArgs,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult<Outcome> {
+    let mesh = Mesh::read(agent, status_for_change(agent, terminal)?)?;
+    let edit =
+        Edit { routes: Some(RouteEdit::Remove { to: args.to, from: args.from.clone() }), ..mesh.edit() };
+    let submitted = mesh.submit(edit, change, Scope::Values, terminal)?;
+    if change.dry_run {
+        return submitted.finish(terminal);
+    }
+    let (before, after) = submitted.routes();
 
     let mut containers = Vec::new();
     if before == after {
@@ -186,12 +197,10 @@ fn remove(agent: &AgentClient, args: &RouteSelection, terminal: &mut Terminal<'_
         let had_route =
             |name: &&String| before.iter().any(|old| old.to == args.to && old.from.contains(name));
         let from = Vec::from_iter(args.from.iter().filter(had_route).cloned());
-        containers = affected_containers(agent, &status, &from, terminal);
+        containers = affected_containers(agent, &mesh.status, &from, terminal);
         terminal.print_interim(&describe_removal(args.to, &from, &after, &containers));
     }
-    let rollout = wait_for_nodes(agent, &status, Goal::Applied, ROLLOUT_TIMEOUT, terminal)?;
-    let outcome = Outcome::changed_if(before != after);
-    Ok(outcome.with_details(Details::Routes { containers, routes: after }).with_rollout(rollout))
+    Ok(submitted.finish(terminal)?.with_details(Details::Routes { containers, routes: after }))
 }
 
 /// Returns the status of the admin node. On any other node, the error says how routes are changed there.
@@ -217,14 +226,6 @@ fn exit_nodes(status: &Status, words: &[String]) -> CommandResult<Vec<ExitNode>>
         exits.push(ExitNode { node: members.get(&peer).cloned().unwrap_or(word), peer: Some(peer) });
     }
     Ok(exits)
-}
-
-/// Sends a change to the agent. Returns the routes before and after it.
-fn change(agent: &AgentClient, request: MembersRequest) -> CommandResult<(Vec<Route>, Vec<Route>)> {
-    let MembersAnswer::Routes { before, after } = agent.members(request)? else {
-        return Err(agent.malformed("it sent no routes").into());
-    };
-    Ok((before, after))
 }
 
 /// Waits a moment until the exit node of a route has answered this node, and returns the route's state. `None` if the

@@ -1,8 +1,7 @@
 //! Parses the shared settings of a locked mesh, and checks a change of them.
 //!
 //! The member list has the settings as text, so that an agent passes on the keys and values of later versions.
-//! The admin node's agent checks each change. `weave set` makes the same check first, so that it prints no
-//! consequences of an impossible change.
+//! The admin node's agent checks each change.
 
 use std::num::NonZeroU16;
 
@@ -94,7 +93,8 @@ fn parse_value<T: SettingValue>(values: &Values, setting: &Setting) -> Option<T>
 /// Checks each new value, and then the combination that results. An empty value removes its key.
 ///
 /// # Errors
-/// Returns an error if a known setting gets an invalid value, or if [`check_combination`] fails.
+/// Returns an error if a known setting gets an invalid value, or if the values contradict each other, exceed
+/// a limit, or end encryption implicitly.
 pub fn check_changes(
     before: &Values,
     changes: &Values,
@@ -156,10 +156,7 @@ fn check_members(
 }
 
 /// Checks that a mesh may change to the values `after`. `node_has_ipv6` counts if they have no `ipv6-prefix`.
-///
-/// # Errors
-/// Returns an error if the values contradict each other, exceed a limit, or end encryption implicitly.
-pub fn check_combination(
+fn check_combination(
     before: &Values,
     after: &Values,
     node_has_ipv6: bool,

@@ -38,7 +38,7 @@ pub use self::time::{Since, TimeError, parse_seconds, parse_seconds_in};
 /// The usual spelling of a switch that is on.
 pub(crate) const SWITCH_ON: &str = "true";
 /// The usual spelling of a switch that is off.
-pub(crate) const SWITCH_OFF: &str = "false";
+pub const SWITCH_OFF: &str = "false";
 
 /// Parses a switch. Refuses unknown words, for switches that a typo must not turn on.
 pub fn parse_switch(text: &str) -> Result<bool, ValueError> {

@@ -18,7 +18,7 @@ const PURE_CRATES: &[(&str, &[&str])] = &[
     ),
     ("weave-topology", &["rand", "serde", "thiserror", "tracing", "weave-proto"]),
     ("weave-ipam", &["aws-lc-rs", "rand", "serde", "thiserror", "tracing", "weave-proto"]),
-    ("weave-members", &["aws-lc-rs", "serde", "thiserror", "tracing", "weave-proto"]),
+    ("weave-members", &["aws-lc-rs", "serde", "thiserror", "tracing", "weave-proto", "weave-routes"]),
     ("weave-nftables", &["libc"]),
     ("weave-flow-log", &["serde", "weave-nftables", "weave-policy", "weave-proto"]),
     ("weave-policy-advice", &["weave-flow-log", "weave-policy", "weave-proto"]),

@@ -3,15 +3,14 @@
 //! A *locked* mesh admits only the peers on its [member list](crate::peer::members). One node, the *admin
 //! node*, changes that list and signs it with the *admin key*. A new node joins with an *invitation*.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize as _;
 
+use super::configuration::{Author, Configuration, Edit, Transition};
 use super::status::{InvitationStatus, MembershipStatus};
 use crate::peer::members::PolicyBundle;
-use crate::routes::{Destination, Route};
 use crate::{Nickname, PeerKey, PeerName};
 
 /// A request about the member list or the admin key. The answer is [`MembersAnswer::Changed`], unless a
@@ -53,28 +52,19 @@ pub enum MembersRequest {
         /// Whether the invitations that have admitted them stay open.
         keep_invitations: bool,
     },
-    /// Changes settings of the whole mesh. The client has checked them.
-    Set {
-        /// The new values. `None` resets a setting.
-        settings: BTreeMap<String, Option<String>>,
+    /// Returns [`MembersAnswer::Configuration`], on any node.
+    Configuration {},
+    /// Checks an edit, and changes nothing. Returns [`MembersAnswer::Tried`].
+    Try {
+        /// As for [`Self::Configure`].
+        edit: Edit,
     },
-    /// Adds a route, or replaces the one with the same destination and namespaces. Returns
-    /// [`MembersAnswer::Routes`].
-    AddRoute {
-        /// Each exit node needs the name of a member as its `peer`.
-        route: Route,
-    },
-    /// Removes a route, or some of its namespaces. Returns [`MembersAnswer::Routes`].
-    RemoveRoute {
-        /// Its destination.
-        to: Destination,
-        /// The namespaces. Empty for the route of all containers.
-        from: Vec<String>,
-    },
-    /// Replaces the policies of the whole mesh. The client has checked them.
-    Policies {
-        /// `None` removes them.
-        bundle: Option<PolicyBundle>,
+    /// Changes settings, routes and policies of the whole mesh in one step.
+    Configure {
+        /// What changes, and what the client has seen.
+        edit: Edit,
+        /// For the log.
+        author: Author,
     },
     /// Returns [`MembersAnswer::Policies`], on any node.
     ShowPolicies {},
@@ -119,13 +109,10 @@ pub enum AbsenceMark {
 pub enum MembersAnswer {
     /// The change is on this node's disk, with this result.
     Changed(Box<MembershipStatus>),
-    /// The change of the routes is on this node's disk.
-    Routes {
-        /// The routes before the change.
-        before: Vec<Route>,
-        /// The routes now.
-        after: Vec<Route>,
-    },
+    /// The present settings, routes and policies.
+    Configuration(Configuration),
+    /// What a valid edit would do.
+    Tried(Transition),
     /// What locking the mesh would do.
     Preview(LockPreview),
     /// The new invitation.

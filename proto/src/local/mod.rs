@@ -2,6 +2,7 @@
 //! document per line. Only root can open the unix sockets.
 
 pub mod cni;
+pub mod configuration;
 pub mod control;
 pub mod directory;
 pub mod members;

@@ -97,3 +97,18 @@ fn query_continues_after_a_restart_of_the_agent() {
     });
     assert_eq!(answers, [reply(1), reply(2)]);
 }
+
+#[test]
+fn edit_whose_answer_is_lost_in_a_restart_is_repeated() {
+    let author = weave_proto::local::configuration::Author { user: "root".to_owned(), message: None };
+    let request = MembersRequest::Configure { edit: Edit::default(), author };
+    let changed = Answer::Members(MembersAnswer::Changed(Box::default()));
+    let repeated = with_answers(vec![Vec::new(), vec![changed]], |agent| {
+        announce_restart(agent);
+        agent.configure(&request)
+    });
+    assert!(repeated.is_ok(), "{repeated:?}");
+
+    let crashed = with_answers(vec![Vec::new()], |agent| agent.configure(&request));
+    assert!(matches!(crashed, Err(ClientError::Unconfirmed(_))), "{crashed:?}");
+}

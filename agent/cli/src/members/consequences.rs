@@ -17,7 +17,16 @@ use crate::settings::ask;
 /// The most nodes that a note names.
 const MAX_NAMED: usize = 50;
 
-/// Returns the notes for a locked mesh that is about to have the values `after`, each with its nodes.
+/// What new values of a locked mesh mean for its nodes.
+#[derive(Default)]
+pub(crate) struct Consequences {
+    /// Each note names its nodes.
+    pub notes: Vec<String>,
+    /// The nodes whose agents restart.
+    pub restarts: Vec<String>,
+}
+
+/// Returns the consequences for a locked mesh that is about to have the values `after`.
 /// `source` decides whether these values will override a node's own options.
 ///
 /// The reachable nodes are asked for their present settings. For a node that sends none, the notes rest on the
@@ -27,12 +36,13 @@ pub(crate) fn consequences(
     status: &Status,
     after: &Values,
     source: Source,
-) -> CommandResult<Vec<String>> {
+) -> CommandResult<Consequences> {
     // The notes are about members, and a mesh without a list has none.
-    let Some(mesh) = &status.membership else { return Ok(Vec::new()) };
+    let Some(mesh) = &status.membership else { return Ok(Consequences::default()) };
     let answers = ask(agent, Vec::from_iter(reachable_peers(status)))?;
 
     let mut nodes_by_note: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut restarts = Vec::new();
     for (peer, label) in unique_labels(member_names(status)) {
         let old_options = options_of_member(&mesh.settings, peer);
         let new_options = options_of_member(after, peer);
@@ -51,14 +61,17 @@ pub(crate) fn consequences(
                     source,
                 }
             };
+            if change.needs_restart(setting, decision) && restarts.last() != Some(&label) {
+                restarts.push(label.clone());
+            }
             for note in change.notes(setting, decision) {
                 nodes_by_note.entry(note).or_default().push(label.clone());
             }
         }
     }
 
-    Ok(nodes_by_note
-        .into_iter()
-        .map(|(note, nodes)| format!("on {}: {note}", abridged(nodes, MAX_NAMED)))
-        .collect())
+    restarts.sort();
+    let notes =
+        nodes_by_note.into_iter().map(|(note, nodes)| format!("on {}: {note}", abridged(nodes, MAX_NAMED)));
+    Ok(Consequences { notes: notes.collect(), restarts })
 }

@@ -215,7 +215,7 @@ pub(crate) fn unlock(
          To keep them out, follow \"Change the mesh secret\" in docs/tasks/operate.md",
     ]);
     let values = &membership(&status)?.settings;
-    terminal.print_notes(consequences(agent, &status, values, Source::UnlockedMesh)?);
+    terminal.print_notes(consequences(agent, &status, values, Source::UnlockedMesh)?.notes);
     terminal.confirm("Unlock the mesh?", args.confirm.yes)?;
 
     agent.change_members(MembersRequest::Unlock {})?;

@@ -18,7 +18,7 @@ mod rollout;
 pub(super) use checks::{admin_status, ensure_standalone, locked_status};
 pub(super) use consequences::consequences;
 pub(super) use outcome::{
-    AffectedContainer, Change, Details, Outcome, PolicyWithoutContainers, RemovedObjects,
-    UnselectedContainer, report,
+    AffectedContainer, Change, Details, Findings, Outcome, PolicyWithoutContainers, RemovedObjects,
+    ReroutedFlow, UnselectedContainer, report,
 };
 pub(super) use rollout::{Goal, wait_for_nodes};

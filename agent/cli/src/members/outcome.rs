@@ -40,13 +40,7 @@ pub(crate) enum Details {
     RestoredNode {
         peer: PeerName,
     },
-    Changes {
-        changes: Vec<Change>,
-    },
-    Policies {
-        changes: Vec<Change>,
-        selects_nothing: Vec<PolicyWithoutContainers>,
-    },
+    Findings(Findings),
     Routes {
         /// The running containers to which the added or removed route applies.
         containers: Vec<AffectedContainer>,
@@ -54,10 +48,8 @@ pub(crate) enum Details {
         routes: Vec<Route>,
     },
     DryRun {
-        /// What the policies would newly allow. `None` if the mesh has them already.
-        #[serde(skip_serializing_if = "Option::is_none")]
-        openings: Option<Vec<String>>,
-        selects_nothing: Vec<PolicyWithoutContainers>,
+        #[serde(flatten)]
+        findings: Findings,
         would_change: bool,
     },
     Reset {
@@ -69,10 +61,35 @@ pub(crate) enum Details {
     WeaveNetReset(RemovedObjects),
 }
 
-/// A changed setting of the mesh, or the hash of its policies. `None` means that it is not set.
+/// What an edit of the mesh's configuration changes, and what the command has found out about its effects.
+#[derive(Default, Serialize)]
+pub(crate) struct Findings {
+    pub changes: Vec<Change>,
+    /// The flows of the log that the new policies deny.
+    pub denied: Vec<String>,
+    /// One sentence for each protection that is lifted.
+    pub openings: Vec<String>,
+    pub rerouted: Vec<ReroutedFlow>,
+    /// The nodes whose agents restart.
+    pub restarts: Vec<String>,
+    pub selects_nothing: Vec<PolicyWithoutContainers>,
+}
+
+/// A flow of the log that new routes send another way. `old` and `new` are the exit nodes, if it has any.
+#[derive(Serialize)]
+pub(crate) struct ReroutedFlow {
+    pub conn: String,
+    pub connections: u64,
+    pub dst: String,
+    pub new: Option<String>,
+    pub old: Option<String>,
+    pub src: String,
+}
+
+/// A changed setting or route of the mesh, or the hash of its policies. `None` means that it is not set.
 #[derive(Serialize)]
 pub(crate) struct Change {
-    pub key: &'static str,
+    pub key: String,
     pub new: Option<String>,
     pub old: Option<String>,
 }

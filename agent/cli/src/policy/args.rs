@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use weave_settings::values::{PortArg, Since, plain_name};
 
+use crate::change_args::{ChangeArgs, ReviewArgs};
 use crate::flows::parse_since;
 use crate::terminal::JsonArgs;
 
@@ -40,28 +41,11 @@ pub(crate) struct ApplyArgs {
     #[arg(long, conflicts_with = "folder")]
     pub previous: bool,
 
-    /// Do not ask, even if observed flows would be denied
-    #[arg(long)]
-    pub yes: bool,
-
-    /// Only show what would change, break and open
-    #[arg(long)]
-    pub dry_run: bool,
-
-    /// Fail, and change nothing, if the policies would allow something that is denied today
-    #[arg(long)]
-    pub fail_on_opening: bool,
-
-    /// Ignore gaps of the flow log before this period, such as 2d
-    #[arg(long, value_name = "TIME", value_parser = parse_since)]
-    pub since: Option<Since>,
-
-    /// Accept a folder without policies, which removes all
-    #[arg(long)]
-    pub allow_empty: bool,
+    #[command(flatten)]
+    pub review: ReviewArgs,
 
     #[command(flatten)]
-    pub output: JsonArgs,
+    pub change: ChangeArgs,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Args)]
@@ -153,7 +137,8 @@ const POLICY_APPLY: &str = "\
 Replace the policies of all nodes of a locked mesh with those in a folder. Only the admin node can do that.
 
 The command checks the files, lists the changed policies and the flows of the flow log that they would deny, and asks. Then it says \
-which nodes enforce them. Absent and new nodes get them from any peer before they attach a container.
+which nodes enforce them. Absent and new nodes get them from any peer before they attach a container. If another command has \
+changed the policies since the preview, this one fails.
 
 With --dry-run, the exit status is that of `weave policy check --observed`, or 0 if nothing would change.";
 

@@ -35,7 +35,7 @@ struct Metadata<'a> {
 
 /// Adds a file with the bindings, unless the operator's files have them. A name stays with the member that
 /// has it in `applied`.
-pub(super) fn add(
+pub(crate) fn add(
     bundle: &mut PolicyBundle,
     applied: Option<&PolicyBundle>,
     status: &Status,

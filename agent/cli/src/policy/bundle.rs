@@ -27,7 +27,7 @@ pub(super) fn without_errors(manifests: Manifests) -> CommandResult<Manifests> {
 }
 
 /// Checks the manifests, and returns the files with policies or namespaces. `folder` may also be one file.
-pub(super) fn pack(folder: &Path, terminal: &mut Terminal<'_>) -> CommandResult<PolicyBundle> {
+pub(crate) fn pack(folder: &Path, terminal: &mut Terminal<'_>) -> CommandResult<PolicyBundle> {
     // Each file is read twice, which a pipe does not allow. `read_objects` reports a missing path.
     if folder.exists() && !folder.is_dir() && !folder.is_file() {
         return Err(refuse(folder, "it is neither a file nor a folder"));
@@ -61,6 +61,16 @@ pub(super) fn pack(folder: &Path, terminal: &mut Terminal<'_>) -> CommandResult<
     Ok(bundle)
 }
 
+/// Reads a bundle as the nodes will, because its folder may have changed while it was packed. Refuses one without
+/// policies, unless `allow_empty` is set. `source` names the bundle.
+pub(crate) fn check(bundle: &PolicyBundle, source: &str, allow_empty: bool) -> CommandResult {
+    let manifests = without_errors(Manifests::parse_all(&bundle.files))?;
+    if allow_empty || !manifests.cluster.policies.is_empty() {
+        return Ok(());
+    }
+    Err(CommandError::usage(format!("{source} has no policy: to remove all policies, add --allow-empty")))
+}
+
 /// Refuses too much input by the sizes of the files, before any is parsed.
 fn refuse_oversized_input(folder: &Path) -> CommandResult {
     let files = manifest_files(folder).map_err(|error| refuse(folder, &error.to_string()))?;
@@ -85,7 +95,7 @@ fn print_first_notes(notes: &[String], terminal: &mut Terminal<'_>) {
 }
 
 /// Refuses an applied file that has lost its content, as after a failed download.
-pub(super) fn refuse_emptied_files(folder: &Path, applied: &PolicyBundle) -> CommandResult {
+pub(crate) fn refuse_emptied_files(folder: &Path, applied: &PolicyBundle) -> CommandResult {
     let (_, gaps) = Manifests::read_with_gaps(folder, &BTreeSet::new());
     for name in applied.files.keys() {
         let file = folder.join(name);

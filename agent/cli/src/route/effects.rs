@@ -8,9 +8,9 @@ use weave_proto::routes::{Destination, Route};
 use weave_proto::text::abridged;
 use weave_routes::{covers, is_same, selects};
 use weave_settings::values::did_you_mean;
-use weave_status::routes::exit_names;
 
 use crate::client::AgentClient;
+use crate::configuration::path;
 use crate::fleet;
 use crate::members::AffectedContainer;
 use crate::terminal::Terminal;
@@ -122,14 +122,6 @@ fn way(route: Option<&Route>) -> String {
         Some(route) => format!("takes the route to {route}: {}", path(route)),
         None => "leaves through each container's own node, with that node's address".to_owned(),
     }
-}
-
-/// Returns the exit nodes and the exceptions of a route.
-fn path(route: &Route) -> String {
-    if route.except.is_empty() {
-        return format!("via {}", exit_names(route));
-    }
-    format!("via {}, except to {}", exit_names(route), abridged(&route.except, MAX_NAMED))
 }
 
 fn describe_containers(containers: &[AffectedContainer]) -> String {

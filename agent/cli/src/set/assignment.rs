@@ -1,14 +1,12 @@
 //! Parses the `KEY=VALUE` arguments of `weave set`, and converts them to the values that the member list stores.
 
-use std::collections::BTreeMap;
-
 use weave_os::text::trim;
 use weave_proto::local::status::Status;
-use weave_settings::table::{DefaultRule, Setting, Sharing};
+use weave_settings::table::{DefaultRule, Setting, Sharing, Values};
 use weave_settings::values::{ValueError, did_you_mean, list_items};
 use weave_status::peers::{member_names, resolve_member};
 
-use super::shared_settings;
+use crate::configuration::shared_settings;
 use crate::error::{CommandError, CommandResult};
 use crate::members::invite::require_known;
 
@@ -40,9 +38,6 @@ pub(super) enum AssignmentError {
     Value(#[from] ValueError),
 }
 
-/// New values by their keys. `None` removes the key.
-pub(super) type Changes = BTreeMap<String, Option<String>>;
-
 pub(super) fn parse_assignment(text: &str) -> Result<Assignment, AssignmentError> {
     let (key, value) = text.split_once('=').ok_or(AssignmentError::Form)?;
     let key = trim(key).to_ascii_lowercase();
@@ -58,12 +53,12 @@ pub(super) fn parse_assignment(text: &str) -> Result<Assignment, AssignmentError
     Ok(Assignment { setting, value })
 }
 
-/// Returns the changes as the member list stores them.
-pub(super) fn resolve_assignments(status: &Status, assignments: &[Assignment]) -> CommandResult<Changes> {
-    let mut changes = Changes::new();
+/// Returns the changes as the member list stores them. An empty value removes its key.
+pub(super) fn resolve_assignments(status: &Status, assignments: &[Assignment]) -> CommandResult<Values> {
+    let mut changes = Values::new();
     for assignment in assignments {
         let key = assignment.setting.name;
-        let earlier = changes.insert(key.to_owned(), stored_value(status, assignment)?);
+        let earlier = changes.insert(key.to_owned(), stored_value(status, assignment)?.unwrap_or_default());
         if earlier.is_some() {
             return Err(CommandError::usage(format!("give {key} only once")));
         }

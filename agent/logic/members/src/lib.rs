@@ -8,12 +8,14 @@
 //!   [`Admin`].
 //! * [`sign_request`] and [`check_request`] make and judge the requests to join, to name a successor and to
 //!   leave.
+//! * [`configuration`] applies the operator's edits of settings, routes and policies.
 //! * [`Gate`] exchanges lists, policies and requests with other agents, and decides about the connections of
 //!   unlisted keys.
 
 mod admin;
 mod change_log;
 mod changes;
+pub mod configuration;
 mod differences;
 mod error;
 mod gate;

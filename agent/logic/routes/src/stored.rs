@@ -82,12 +82,14 @@ pub fn write(routes: &RouteList, list: &MemberList) -> serde_json::Result<String
     serde_json::to_string(&StoredRoutes { routes, keys })
 }
 
-/// Checks that a new route leads through members.
+/// Checks that `routes` lead through members. An exit node of the `present` routes may stay, even if it is gone.
 ///
 /// # Errors
-/// Returns an error if an exit node is no member.
-pub fn check_members(route: &Route, list: &MemberList) -> Result<(), RouteError> {
-    match route.via.iter().find(|exit| exit.peer.and_then(|name| list.member(name)).is_none()) {
+/// Returns an error if a new exit node is no member.
+pub fn check_members(routes: &[Route], present: &[Route], list: &MemberList) -> Result<(), RouteError> {
+    let is_present = |exit: &ExitNode| present.iter().any(|route| route.via.contains(exit));
+    let mut new = routes.iter().flat_map(|route| &route.via).filter(|exit| !is_present(exit));
+    match new.find(|exit| exit.peer.and_then(|name| list.member(name)).is_none()) {
         Some(exit) => Err(RouteError::NoMember(exit.node.clone())),
         None => Ok(()),
     }

@@ -22,8 +22,7 @@ impl MeshChange<'_> {
         let Some(present) = present else { return Vec::from_iter(self.note_for_unknown_node(setting)) };
 
         let own = present.without_mesh();
-        // The mesh's new value applies only if it outranks the node's own.
-        let shared = if self.source > own.source { self.after } else { None };
+        let shared = self.shared_value(present);
         let value = shared.unwrap_or(&own.value);
         let becomes_unsafe = !is_safe(setting, value) && value != present.chosen.value;
 
@@ -41,6 +40,19 @@ impl MeshChange<'_> {
             notes.push(format!("{origin} with {name}={} has no effect any more, so remove it", own.value));
         }
         notes
+    }
+
+    /// Returns whether the node's agent restarts for the change. That is assumed if the node has not answered.
+    pub fn needs_restart(self, setting: &Setting, present: Option<&Decision>) -> bool {
+        let gets_other_value = |present: &Decision| {
+            self.shared_value(present).unwrap_or(&present.without_mesh().value) != present.chosen.value
+        };
+        setting.sharing == Sharing::Restart && !self.has_no_effect() && present.is_none_or(gets_other_value)
+    }
+
+    /// Returns the mesh's new value, if it outranks the node's own.
+    fn shared_value(&self, present: &Decision) -> Option<&str> {
+        if self.source > present.without_mesh().source { self.after } else { None }
     }
 
     /// Returns whether the node keeps both the mesh's value and its precedence.

@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use tokio::sync::{oneshot, watch};
 use weave_event_loop::EarlierTargets;
+use weave_members::{configuration, policy_hash};
 use weave_policy::ClusterState;
 use weave_policy_advice::ProbePorts;
+use weave_proto::local::configuration::{Configuration, Edit, Transition};
 use weave_proto::local::control::{Failure, FailureCode, ServiceAddress};
 use weave_proto::local::directory::{DnsRequest, DnsStatus, GroupStatus, MemberNode, NameStatus};
 use weave_proto::local::members::{LockPreview, MembersAnswer, MembersRequest, SecretText};
@@ -15,7 +17,8 @@ use weave_proto::local::migration::{MigratingNode, MigrationStatus};
 use weave_proto::local::status::{InvitationState, MembershipStatus, RevokedStatus, Status, TargetStatus};
 use weave_proto::peer::Query;
 use weave_proto::peer::check::{CheckReport, FirewallCheck};
-use weave_proto::peer::members::SeenStamps;
+use weave_proto::peer::members::{PolicyBundle, SeenStamps};
+use weave_proto::routes::Route;
 use weave_proto::{PeerKey, PeerName};
 use weave_settings::Target;
 use weave_status::answers::list_progress::ListProgress;
@@ -41,6 +44,8 @@ pub struct FakeAgent {
     flows: Option<serde_json::Value>,
     has_multicast: bool,
     preview: LockPreview,
+    routes: Arc<Mutex<Vec<Route>>>,
+    bundle: Arc<Mutex<Option<PolicyBundle>>>,
     end: Arc<Mutex<Option<oneshot::Sender<()>>>>,
 }
 
@@ -56,6 +61,8 @@ impl FakeAgent {
             flows: None,
             has_multicast: true,
             preview: LockPreview { kubernetes: false, gateway: false, peers: Vec::new() },
+            routes: Arc::default(),
+            bundle: Arc::default(),
             end: Arc::default(),
         }
     }
@@ -86,6 +93,33 @@ impl FakeAgent {
 
     pub fn change_list(&self, change: impl FnOnce(&mut MembershipStatus)) {
         self.change(|status| change(Arc::make_mut(status.membership.get_or_insert_default())));
+    }
+
+    /// Returns the settings, routes and policies of the member list.
+    pub fn configuration(&self) -> Configuration {
+        Configuration {
+            settings: self.status.borrow().membership.as_ref().unwrap().settings.clone(),
+            routes: self.routes.lock().unwrap().clone(),
+            policies: self.bundle.lock().unwrap().as_ref().map(policy_hash),
+        }
+    }
+
+    /// Makes an edit, without the checks of the real agent for settings and members.
+    pub fn configure(&self, edit: &Edit) -> Result<(), Failure> {
+        let after = self.try_edit(edit)?.after;
+        self.change_list(|list| list.settings = after.settings);
+        *self.routes.lock().unwrap() = after.routes;
+        if let Some(bundle) = edit.bundle() {
+            *self.bundle.lock().unwrap() = Some(bundle.clone());
+        }
+        Ok(())
+    }
+
+    fn try_edit(&self, edit: &Edit) -> Result<Transition, Failure> {
+        let before = self.configuration();
+        let after = configuration::apply(&before, edit);
+        let after = after.map_err(|error| Failure::new(FailureCode::Refused, error.to_string()))?;
+        Ok(Transition { before, after })
     }
 
     pub fn status(&self) -> StatusReceiver {
@@ -197,7 +231,19 @@ impl Control for FakeAgent {
         if let MembersRequest::Backup {} = request {
             return Ok(MembersAnswer::Key(SecretText(ADMIN_KEY.to_owned())));
         }
+        if let MembersRequest::Configuration {} = request {
+            return Ok(MembersAnswer::Configuration(self.configuration()));
+        }
+        if let MembersRequest::ShowPolicies {} = request {
+            return Ok(MembersAnswer::Policies(self.bundle.lock().unwrap().clone()));
+        }
+        if let MembersRequest::Try { edit } = &request {
+            return self.try_edit(edit).map(MembersAnswer::Tried);
+        }
         self.record(format!("members {}", serde_json::to_string(&request).unwrap())).await;
+        if let MembersRequest::Configure { edit, .. } = &request {
+            self.configure(edit)?;
+        }
         self.change_list(|list| apply_to_list(list, &request));
         let list = self.status.borrow().membership.as_deref().unwrap().clone();
         Ok(MembersAnswer::Changed(Box::new(list)))

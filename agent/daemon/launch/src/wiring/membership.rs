@@ -105,7 +105,6 @@ impl Wiring {
             key_file: Arc::new(Mutex::new(AdminKeyFile::at(&self.paths.data_dir))),
             store: Arc::downgrade(store),
             restore: Arc::default(),
-            marking: Arc::default(),
             identity: identity.clone(),
             inviter: inviter.clone(),
             settings: Arc::new(settings.clone()),

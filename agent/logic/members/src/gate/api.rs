@@ -1,6 +1,6 @@
 //! The inputs and outputs of a [`Gate`](crate::Gate).
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use weave_proto::peer::members::{Change, Denial, MemberList, MemberRequest, PolicyBundle};
@@ -67,8 +67,13 @@ pub struct MembersView {
 pub enum MembersCommand {
     /// Sign a list with this change.
     Change(Change),
-    /// Sign a list that names these policies.
-    Policies(PolicyBundle),
+    /// Sign one list with new settings and policies.
+    Configure {
+        /// As in [`Change::Set`].
+        settings: BTreeMap<String, String>,
+        /// `None` if they stay.
+        policies: Option<PolicyBundle>,
+    },
     /// Accept only lists of this admin key. The present list applies until the first of them arrives.
     Trust(PeerKey),
     /// End the warnings about losses and about a restore.

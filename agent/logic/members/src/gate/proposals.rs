@@ -40,13 +40,19 @@ impl Gate {
         let mut policies = None;
         match command {
             MembersCommand::Change(change) => self.sign_proposed(&mut lists, admin.as_ref(), &change, now)?,
-            MembersCommand::Policies(bundle) => {
-                if !bundle.is_valid() {
-                    return Err(ChangeError::InvalidPolicies);
+            // Only the last list is stored and sent, so no node ever has a part of the change.
+            MembersCommand::Configure { settings, policies: bundle } => {
+                if !settings.is_empty() {
+                    self.sign_proposed(&mut lists, admin.as_ref(), &Change::Set(settings), now)?;
                 }
-                let change = Change::Policies(Some(policy_hash(&bundle)));
-                self.sign_proposed(&mut lists, admin.as_ref(), &change, now)?;
-                policies = Some(Arc::new(bundle));
+                if let Some(bundle) = bundle {
+                    if !bundle.is_valid() {
+                        return Err(ChangeError::InvalidPolicies);
+                    }
+                    let change = Change::Policies(Some(policy_hash(&bundle)));
+                    self.sign_proposed(&mut lists, admin.as_ref(), &change, now)?;
+                    policies = Some(Arc::new(bundle));
+                }
             }
             MembersCommand::Trust(key) => {
                 lists.trust(key);

@@ -1,6 +1,7 @@
 //! Tests the lists without their exchange. Keys are numbers: nodes count from 0, and invitations have their own keys.
 
 mod changes;
+mod configuration;
 mod forks;
 mod histories;
 mod losses;

@@ -2,11 +2,10 @@
 
 mod backup;
 mod commit;
+mod configure;
 mod invite;
 mod lock;
-mod routes;
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -23,8 +22,7 @@ use weave_proto::local::members::{MembersAnswer, MembersRequest};
 use weave_proto::local::status::MembershipStatus;
 use weave_proto::name::bytes_from_hex;
 use weave_proto::peer::members::{Change, MemberAction};
-use weave_settings::table::Values;
-use weave_settings::{Settings, shared};
+use weave_settings::Settings;
 use weave_state_files::identity::Identity;
 use weave_status::membership;
 use weave_store::Store;
@@ -44,9 +42,6 @@ pub struct MemberCommands {
     pub members: MembersReceiver,
     /// Locked during each change, because the file and the router may have different keys meanwhile.
     pub key_file: Arc<Mutex<AdminKeyFile>>,
-    /// Locked while a command edits the value of a setting, such as the absence marks or the routes, so that two
-    /// commands do not overwrite each other's edit.
-    pub marking: Arc<Mutex<()>>,
     pub identity: Identity,
     pub inviter: Inviter,
     pub settings: Arc<Settings>,
@@ -90,15 +85,9 @@ impl MemberCommands {
             MembersRequest::Revoke { peers, keep_invitations } => {
                 self.change(Change::Revoke { peers, keep_invitation: keep_invitations }).await.map(changed)
             }
-            MembersRequest::Set { settings } => self.set(&view, settings).await.map(changed),
-            MembersRequest::AddRoute { route } => self.add_route(route).await,
-            MembersRequest::RemoveRoute { to, from } => self.remove_route(to, &from).await,
-            MembersRequest::Policies { bundle: None } => {
-                self.change(Change::Policies(None)).await.map(changed)
-            }
-            MembersRequest::Policies { bundle: Some(bundle) } => {
-                self.commit(MembersCommand::Policies(bundle), None).await.map(changed)
-            }
+            MembersRequest::Configuration {} => configure::read(&view).map(MembersAnswer::Configuration),
+            MembersRequest::Try { edit } => Ok(MembersAnswer::Tried(self.check_edit(&view, &edit)?.0)),
+            MembersRequest::Configure { edit, author } => self.configure(edit, &author).await.map(changed),
             MembersRequest::Accept {} => self.accept(view).await.map(MembersAnswer::Accepted),
             MembersRequest::TakeOver { key } => self.take_over(&view, &key.0).await.map(changed),
             MembersRequest::NewKey {} => self.change_with_key(new_key()?, Change::NewKey).await.map(changed),
@@ -150,27 +139,6 @@ impl MemberCommands {
         // Peers refuse a node that the list has dropped. The wait also ends when the agent stops.
         let mut members = self.members.clone();
         timeout(LEAVE_TIMEOUT, members.wait_for(|view| view.refusal.is_some())).await.map(drop)
-    }
-
-    /// Changes the settings of the mesh. `None` removes a key.
-    async fn set(
-        &self,
-        view: &MembersView,
-        changes: BTreeMap<String, Option<String>>,
-    ) -> Result<(), Failure> {
-        // In a `Change`, an empty value removes its key.
-        let changes =
-            Values::from_iter(changes.into_iter().map(|(key, value)| (key, value.unwrap_or_default())));
-
-        // On other nodes, the router refuses the change and says why.
-        if view.is_admin
-            && let Some(list) = &view.list
-        {
-            let has_ipv6 = self.inviter.status.borrow().node.ipv6_range.is_some();
-            shared::check_changes(&list.settings.value, &changes, has_ipv6).map_err(invalid)?;
-            self.check_new_prefix(list, &changes)?;
-        }
-        self.change(Change::Set(changes)).await
     }
 
     /// Makes this node trust another public admin key.

@@ -248,7 +248,7 @@ impl Mesh {
 fn unlisted_key_gets_only_a_refusal_until_the_unlock() {
     let mut mesh = Mesh::locked(2, &[[2, 1]]);
     let bundle = PolicyBundle { files: [("a.yaml".to_owned(), "{}".to_owned())].into() };
-    mesh.command(1, MembersCommand::Policies(bundle.clone()));
+    mesh.command(1, MembersCommand::Configure { settings: [].into(), policies: Some(bundle.clone()) });
     assert_eq!(mesh.view(2).policies.as_deref(), Some(&bundle));
     mesh.connect(3, 2);
     let wanted = ContentId::from(&mesh.nodes[&2].stored.lists[0]);

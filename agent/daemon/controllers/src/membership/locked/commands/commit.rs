@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use tokio::runtime::Handle;
 use tokio::task::spawn_blocking;
+use tracing::Span;
 use weave_event_loop::internal;
-use weave_members::{MembersCommand, Proposal};
+use weave_members::{MembersCommand, MembersView, Proposal};
 use weave_proto::PeerKey;
 use weave_proto::local::control::Failure;
 use weave_proto::peer::members::Change;
@@ -30,16 +31,29 @@ impl MemberCommands {
     /// Stores the result of a command, and only then lets the router use it. `key` becomes this
     /// node's admin key.
     pub(super) async fn commit(&self, command: MembersCommand, key: Option<Identity>) -> Result<(), Failure> {
+        self.commit_with(|_| Ok(command), key, Span::none()).await
+    }
+
+    /// Like [`Self::commit`], for a command that depends on the present list. The list cannot change between
+    /// `decide` and the signature. The log entries of the change get the fields of `span`.
+    pub(super) async fn commit_with(
+        &self,
+        decide: impl FnOnce(&MembersView) -> Result<MembersCommand, Failure> + Send + 'static,
+        key: Option<Identity>,
+        span: Span,
+    ) -> Result<(), Failure> {
         let file = Arc::clone(&self.key_file).lock_owned().await;
         let commands = self.clone();
         // Unlike this future, a thread cannot be cancelled between the steps.
         let committed = spawn_blocking(move || {
-            let (stored, result) = match commands.store_proposal(command, key, &file) {
+            let (stored, result) = match commands.store_proposal(decide, key, &file) {
                 Ok(proposal) => (Some(proposal), Ok(())),
                 Err(failure) => (None, Err(failure)),
             };
             // The router must also learn of a failure, which `None` reports.
-            let concluded = commands.event_loop.change(|router, now| router.conclude_members(stored, now));
+            let concluded = commands
+                .event_loop
+                .change(move |router, now| span.in_scope(|| router.conclude_members(stored, now)));
             // A stored change holds, even if the disk is full by now or the agent stops.
             if let Err(error) = Handle::current().block_on(concluded) {
                 tracing::debug!(%error, "the router has not confirmed the end of a member list change");
@@ -52,15 +66,17 @@ impl MemberCommands {
     /// Lets the router sign the result of a command, and writes it to the store. Blocks.
     fn store_proposal(
         &self,
-        command: MembersCommand,
+        decide: impl FnOnce(&MembersView) -> Result<MembersCommand, Failure> + Send + 'static,
         key: Option<Identity>,
         file: &AdminKeyFile,
     ) -> Result<Proposal, Failure> {
         let trusted = self.members.borrow().admin_key;
         let signer = key.clone().map(admin_key::signer);
-        let proposed = self.event_loop.change(|router, now| router.propose_members(command, signer, now));
-        let proposal = Handle::current().block_on(proposed).map_err(unchanged)?;
-        let proposal = proposal.map_err(refused)?;
+        let proposed = self.event_loop.change(|router, now| {
+            let command = decide(router.members())?;
+            router.propose_members(command, signer, now).map_err(refused)
+        });
+        let proposal = Handle::current().block_on(proposed).map_err(unchanged)??;
 
         let mut ops = vec![StoreOp::Members(proposal.lists.clone())];
         ops.extend(proposal.policies.clone().map(StoreOp::Policies));

@@ -1,13 +1,15 @@
 //! Carries out `weave invite`: adds an invitation to the member list, and returns the command that uses it.
 
+use tracing::Span;
 use weave_event_loop::internal;
-use weave_members::{ChangeError, MembersView};
+use weave_members::{ChangeError, MembersCommand, MembersView};
 use weave_peer::InvitationKeys;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::members::{AbsenceMark, MembersAnswer, SecretText};
 use weave_proto::peer::members::{Change, InvitationId};
 use weave_settings::values::parse_targets;
 use weave_status::absence::with_mark;
+use weave_status::membership;
 
 use super::{MemberCommands, new_key, refused};
 
@@ -56,10 +58,11 @@ impl MemberCommands {
 
     /// Stores the mark of a new invitation in the settings of the mesh. Cancels the invitation if that fails.
     async fn mark_or_cancel(&self, id: InvitationId, mark: AbsenceMark) -> Result<(), Failure> {
-        // Two invitations at the same time must not overwrite each other's marks.
-        let _turn = self.marking.lock().await;
-        let settings = with_mark(&self.status(), &id.to_string(), mark);
-        let Err(failure) = self.change(Change::Set(settings)).await else { return Ok(()) };
+        let add_mark = move |view: &MembersView| {
+            let mesh = membership::status(view).unwrap_or_default();
+            Ok(MembersCommand::Change(Change::Set(with_mark(&mesh, &id.to_string(), mark))))
+        };
+        let Err(failure) = self.commit_with(add_mark, None, Span::none()).await else { return Ok(()) };
 
         // An invitation that stays admits no node either, because the operator does not get its token.
         if let Err(error) = self.change(Change::Cancel(id)).await {

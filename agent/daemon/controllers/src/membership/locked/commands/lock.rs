@@ -1,14 +1,17 @@
-//! Carries out `weave lock`: turns the peers of an open mesh into the members of a locked one.
+//! Carries out `weave lock`, which turns the peers of an open mesh into members, and `weave unlock`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weave_members::MembersView;
+use tracing::Span;
+use weave_members::{MembersCommand, MembersView};
 use weave_proto::PeerKey;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::members::{LockCandidate, LockPreview};
 use weave_proto::peer::Features;
 use weave_proto::peer::members::Change;
+use weave_proto::routes;
 use weave_router::Router;
+use weave_routes::RouteError;
 
 use super::{MemberCommands, new_key, refused};
 
@@ -51,6 +54,22 @@ impl MemberCommands {
             Some(_) => self.change(change).await,
             None => self.change_with_key(new_key()?, change).await,
         }
+    }
+
+    /// Unlocks the mesh, unless it has routes: they could no longer be changed, and any holder of the secret
+    /// could use them.
+    pub(super) async fn unlock(&self) -> Result<(), Failure> {
+        let decide = |view: &MembersView| {
+            if view.is_admin
+                && let Some(list) = &view.list
+                && list.locked.value
+                && list.settings.value.contains_key(routes::SETTING)
+            {
+                return Err(refused(RouteError::NeedsLock));
+            }
+            Ok(MembersCommand::Change(Change::Unlock))
+        };
+        self.commit_with(decide, None, Span::none()).await
     }
 }
 
