@@ -10,6 +10,7 @@ use weave_settings::values::parse_switch;
 use weave_settings::{DEFAULT_RUN_DIR, Settings};
 
 use super::change_secret::ChangeSecretArgs;
+use super::configuration::{apply, export};
 use super::members::{admin, invite, lock, revoke};
 use super::policy::PolicyAction;
 use super::route::RouteAction;
@@ -186,6 +187,14 @@ pub(super) enum Action {
     /// Show or change the settings of a locked mesh
     #[command(long_about = super::set::LONG_ABOUT, after_long_help = super::set::EXAMPLES)]
     Set(super::set::SetArgs),
+
+    /// Write the settings, routes and policies of a locked mesh into a directory
+    #[command(long_about = export::LONG_ABOUT)]
+    Export(export::ExportArgs),
+
+    /// Give a locked mesh the settings, routes and policies in a directory
+    #[command(long_about = apply::LONG_ABOUT, after_long_help = apply::EXAMPLES)]
+    Apply(apply::ApplyArgs),
 
     /// Send the traffic of containers through other nodes
     #[command(subcommand, long_about = super::route::LONG_ABOUT, after_long_help = super::route::EXAMPLES)]

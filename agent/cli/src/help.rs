@@ -23,8 +23,8 @@ const GROUPS: [(&str, &[&str]); 4] = [
     (
         "The mesh",
         &[
-            "nodes", "invite", "revoke", "set", "admin", "lock", "unlock", "token", "connect", "forget",
-            "rmpeer", "migrate",
+            "nodes", "invite", "revoke", "set", "export", "apply", "admin", "lock", "unlock", "token",
+            "connect", "forget", "rmpeer", "migrate",
         ],
     ),
     ("State and faults", &["status", "check", "doctor", "trace", "ui", "report"]),

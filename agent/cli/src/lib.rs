@@ -331,6 +331,8 @@ fn perform(
         Action::Policy(PolicyAction::Show) => policy::show(&agent, terminal),
         Action::Route(action) => route::run(&agent, &action, terminal),
         Action::Set(args) => set::run(&agent, &args, terminal),
+        Action::Export(args) => configuration::export::run(&agent, &args, terminal),
+        Action::Apply(args) => configuration::apply::run(&agent, &args, terminal),
         Action::Prime(args) => prime::run(&agent, args),
         Action::Doctor(args) => doctor::run(&agent, args, names, backend, terminal),
         Action::Ui(args) => ui::run(&args, names, &run_dir, terminal),

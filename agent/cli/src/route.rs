@@ -24,7 +24,7 @@ use weave_status::routes::{exit_names, failures, is_confirmed, remedy};
 use self::effects::{MAX_NAMED, affected_containers, describe_addition, describe_removal};
 use super::change_args::ChangeArgs;
 use super::client::AgentClient;
-use super::configuration::{Mesh, Scope};
+use super::configuration::{Mesh, Scope, namespace, parse_exception};
 use super::error::{CommandError, CommandResult};
 use super::members::{AffectedContainer, Details, Outcome, admin_status, ensure_standalone, report};
 use super::route_lookup;
@@ -117,13 +117,8 @@ fn parse_namespace(text: &str) -> Result<String, &'static str> {
         // `--from "$UNSET"` in a script must not select all containers.
         "" => Err("name a namespace, or leave out --from for all containers"),
         name if name.eq_ignore_ascii_case(ALL) => Err("leave out --from for all containers"),
-        name => Ok(name.to_ascii_lowercase().replace('_', "-")),
+        name => Ok(namespace(name)),
     }
-}
-
-fn parse_exception(text: &str) -> Result<Cidr, weave_proto::CidrError> {
-    let text = trim(text);
-    text.parse().map(Cidr::host).or_else(|_| text.parse())
 }
 
 pub(super) fn run(agent: &AgentClient, action: &RouteAction, terminal: &mut Terminal<'_>) -> CommandResult {

@@ -25,6 +25,7 @@ use weave_settings::sources::Invocation;
 
 use super::*;
 
+mod configuration;
 mod documentation;
 mod examine;
 mod kubectl;
@@ -620,7 +621,7 @@ fn every_command_has_help_that_fits_a_terminal() {
 #[test]
 fn first_screen_of_help_has_every_command() {
     let help = weave(&FakeBackend::default(), &["--help"]).out;
-    assert!(help.starts_with("Start here:") && help.lines().count() <= 50, "{help}");
+    assert!(help.starts_with("Start here:") && help.lines().count() <= 52, "{help}");
     assert!(help.lines().all(|line| line.chars().count() <= 100), "{help}");
     for listed in command().get_subcommands().filter(|it| !it.is_hide_set()) {
         assert!(help.contains(&format!("\n  {} ", listed.get_name())), "{}", listed.get_name());

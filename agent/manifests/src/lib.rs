@@ -12,7 +12,7 @@ mod fields;
 mod files;
 mod kinds;
 pub mod mesh_secret;
-mod no_break_space;
+pub mod no_break_space;
 mod object;
 mod packed;
 mod reader;

@@ -6,7 +6,7 @@
 const NO_BREAK_SPACES: [char; 3] = ['\u{a0}', '\u{2007}', '\u{202f}'];
 
 /// Returns the number of the first line with a misplaced no-break space. Comments do not count.
-pub(super) fn first_line(text: &str) -> Option<usize> {
+pub fn first_line(text: &str) -> Option<usize> {
     let mut lines = text.lines().map(|line| line.trim_start_matches([' ', '\t']));
     lines.position(|line| !line.starts_with('#') && has_misplaced_space(line)).map(|index| index + 1)
 }

@@ -1,5 +1,7 @@
 //! `weave policy apply`: replaces the policies of a locked mesh.
 
+use std::path::Path;
+
 use weave_proto::local::configuration::{Edit, PolicyEdit};
 use weave_proto::local::members::MembersRequest;
 
@@ -7,7 +9,8 @@ use super::submit::{Mesh, Scope};
 use crate::client::AgentClient;
 use crate::error::CommandResult;
 use crate::members::{admin_status, report};
-use crate::policy::{ApplyArgs, bindings, bundle};
+use crate::policy::bindings::{self, UsedNames};
+use crate::policy::{ApplyArgs, bundle};
 use crate::terminal::Terminal;
 
 /// Shows what the folder's policies would change and deny, asks, and gives them to all nodes.
@@ -22,9 +25,11 @@ pub(crate) fn replace_policies(
         let (new, source) = match &args.folder {
             Some(folder) => {
                 let mut new = bundle::pack(folder, terminal)?;
-                bindings::add(&mut new, applied.as_ref(), &mesh.status)?;
+                bindings::add(&mut new, applied.as_ref(), &mesh.status, UsedNames::Rebind)?;
                 if let Some(applied) = &applied {
-                    bundle::refuse_emptied_files(folder, applied)?;
+                    let was_applied =
+                        |file: &Path| applied.files.keys().any(|name| folder.join(name) == file);
+                    bundle::refuse_empty_files(folder, was_applied)?;
                 }
                 (new, folder.display().to_string())
             }

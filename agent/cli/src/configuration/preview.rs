@@ -23,6 +23,15 @@ use crate::terminal::Terminal;
 /// The most nodes that a line names.
 const MAX_NAMED: usize = 50;
 
+/// Whether the removal of a policy is an opening.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Removals {
+    /// It always is, because the policy may protect containers that do not run now.
+    Open,
+    /// Only if a running container gains a connection, or if the policy selects none.
+    ByEffect,
+}
+
 /// Collects what is known about an edit.
 pub(super) struct Preview<'a> {
     agent: &'a AgentClient,
@@ -56,6 +65,7 @@ impl<'a> Preview<'a> {
     pub(super) fn show(
         &mut self,
         bundle: Option<&PolicyBundle>,
+        removals: Removals,
         since: Option<Since>,
         terminal: &mut Terminal<'_>,
     ) -> CommandResult {
@@ -70,6 +80,9 @@ impl<'a> Preview<'a> {
             lines.extend(comparison.changes());
             terminal.print_notes(comparison.notes());
             self.findings.openings.extend(comparison.openings());
+            if removals == Removals::Open {
+                self.findings.openings.extend(comparison.removals());
+            }
         }
         lines.extend(self.findings.openings.iter().map(|opening| format!("open   {opening}")));
         for line in lines {

@@ -6,9 +6,10 @@ use weave_proto::local::configuration::{Author, Configuration, Edit, Transition}
 use weave_proto::local::control::FailureCode;
 use weave_proto::local::members::MembersRequest;
 use weave_proto::local::status::Status;
+use weave_proto::peer::members::PolicyBundle;
 use weave_proto::routes::Route;
 
-use super::preview::Preview;
+use super::preview::{Preview, Removals};
 use crate::change_args::{ChangeArgs, ReviewArgs};
 use crate::client::{AgentClient, ClientError};
 use crate::error::{CommandError, CommandResult, Exit};
@@ -18,19 +19,22 @@ use crate::terminal::Terminal;
 /// How long a command waits for the nodes. The agents of a large mesh spread their restarts over ten seconds.
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(45);
 
+pub(super) const IN_KUBERNETES: &str = "keep the values of the Helm chart and the manifests of the policies in git, and use `helm` and `kubectl apply`";
+
 /// What a command replaces.
 #[derive(Clone, Copy)]
 pub(crate) enum Scope<'a> {
     /// The settings or the route that the operator has typed. The command does not ask.
     Values,
     Policies(&'a ReviewArgs),
+    Everything(&'a ReviewArgs),
 }
 
 impl Scope<'_> {
     const fn review(&self) -> Option<&ReviewArgs> {
         match self {
             Self::Values => None,
-            Self::Policies(review) => Some(review),
+            Self::Policies(review) | Self::Everything(review) => Some(review),
         }
     }
 }
@@ -61,6 +65,23 @@ impl<'a> Mesh<'a> {
         Edit { base: self.configuration.clone(), ..Edit::default() }
     }
 
+    /// Returns the files of this configuration's policies.
+    pub(super) fn applied_policies(&self) -> CommandResult<PolicyBundle> {
+        let bundle = self.agent.policy_bundle(MembersRequest::ShowPolicies {})?;
+        if self.agent.configuration()?.policies != self.configuration.policies {
+            return Err(CommandError::failed(
+                "nothing was changed, because another command has just changed the policies: repeat this one",
+            ));
+        }
+        if bundle.is_none() && self.configuration.policies.is_some() {
+            return Err(CommandError::not_ready(
+                "the policies of the mesh have not reached this node: start a node that has them, or repeat \
+                 `weave policy apply`",
+            ));
+        }
+        Ok(bundle.unwrap_or_default())
+    }
+
     /// Checks and previews an edit. Unless this is a dry run, asks the operator and commits it.
     pub(crate) fn submit(
         &self,
@@ -77,7 +98,10 @@ impl<'a> Mesh<'a> {
 
         let mut preview = Preview::new(self.agent, &self.status, &transition, terminal)?;
         if is_change && (args.dry_run || review.is_some()) {
-            preview.show(edit.bundle(), review.and_then(|review| review.since), terminal)?;
+            // `weave policy apply` is released with the rule that only its effects make a removal an opening.
+            let removals =
+                if matches!(scope, Scope::Policies(_)) { Removals::ByEffect } else { Removals::Open };
+            preview.show(edit.bundle(), removals, review.and_then(|review| review.since), terminal)?;
         }
         let checked = match review {
             Some(review) if review.fail_on_opening => preview.refuse_openings(),
@@ -97,12 +121,19 @@ impl<'a> Mesh<'a> {
             outcome
         } else {
             checked?;
-            if is_change && let Scope::Policies(review) = scope {
-                terminal.confirm("Replace the policies of all nodes?", review.yes)?;
+            match scope {
+                Scope::Policies(review) if is_change => {
+                    terminal.confirm("Replace the policies of all nodes?", review.yes)?;
+                }
+                Scope::Everything(review) if is_change => terminal.confirm("Change the mesh?", review.yes)?,
+                Scope::Values | Scope::Policies(_) | Scope::Everything(_) => {}
             }
-            // An edit without a difference is sent, too. It decides against a member list that this node lacks.
-            let author = Author { user: login_name(), message: args.message.clone() };
-            self.agent.configure(&MembersRequest::Configure { edit, author })?;
+            // A value that the operator repeats is signed again, so that it wins against a member list that this
+            // node lacks. A directory is applied routinely, and must then leave the list alone.
+            if is_change || !matches!(scope, Scope::Everything(_)) {
+                let author = Author { user: login_name(), message: args.message.clone() };
+                self.agent.configure(&MembersRequest::Configure { edit, author })?;
+            }
             Outcome::changed_if(is_change).with_details(Details::Findings(preview.findings))
         };
         Ok(Submitted { mesh: self, transition, outcome, is_dry_run: args.dry_run })

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::Serialize;
 use weave_manifests::Manifests;
-use weave_policy::{BINDINGS_NAMESPACE, HOST_NAME_LABEL, Labels, PEER_LABEL, Policy};
+use weave_policy::{BINDINGS_NAMESPACE, ClusterState, HOST_NAME_LABEL, Labels, PEER_LABEL, Policy};
 use weave_proto::PeerName;
 use weave_proto::local::status::Status;
 use weave_proto::peer::members::PolicyBundle;
@@ -33,24 +33,44 @@ struct Metadata<'a> {
     name: &'static str,
 }
 
+/// What happens to a name that the applied policies use, but that is bound to no member.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum UsedNames {
+    /// It goes to the member that has it now.
+    Rebind,
+    /// It stays as it is, because the change may be about something else.
+    Keep,
+}
+
+/// Returns the operator's own files.
+pub(crate) fn without(bundle: &PolicyBundle) -> PolicyBundle {
+    let mut own = bundle.clone();
+    own.files.remove(FILE);
+    own
+}
+
 /// Adds a file with the bindings, unless the operator's files have them. A name stays with the member that
 /// has it in `applied`.
 pub(crate) fn add(
     bundle: &mut PolicyBundle,
     applied: Option<&PolicyBundle>,
     status: &Status,
+    used_names: UsedNames,
 ) -> CommandResult {
     let manifests = Manifests::parse_all(&bundle.files).cluster;
     if manifests.namespaces.contains_key(BINDINGS_NAMESPACE) {
         return Ok(());
     }
 
-    let earlier = applied.and_then(bindings_in).unwrap_or_default();
+    let applied = applied.map(|applied| Manifests::parse_all(&applied.files).cluster).unwrap_or_default();
+    let earlier = applied.namespaces.get(BINDINGS_NAMESPACE).cloned().unwrap_or_default();
+    let used = host_names(&applied);
     let mut bindings = BTreeMap::new();
-    for (key, name) in manifests.policies.values().flat_map(Policy::node_labels) {
-        if key == HOST_NAME_LABEL
-            && let Some(peer) = member_called(name, &earlier, status)?
-        {
+    for name in host_names(&manifests) {
+        if used_names == UsedNames::Keep && used.contains(name) {
+            let bound = earlier.iter().filter(|(_, earlier_name)| *earlier_name == name);
+            bindings.extend(bound.map(|(peer, _)| (peer.to_owned(), name)));
+        } else if let Some(peer) = member_called(name, &earlier, status)? {
             bindings.insert(peer, name);
         }
     }
@@ -63,8 +83,10 @@ pub(crate) fn add(
     Ok(())
 }
 
-fn bindings_in(bundle: &PolicyBundle) -> Option<Labels> {
-    Manifests::parse_all(&bundle.files).cluster.namespaces.remove(BINDINGS_NAMESPACE)
+/// Returns the host names by which policies select nodes.
+fn host_names(manifests: &ClusterState) -> BTreeSet<&str> {
+    let labels = manifests.policies.values().flat_map(Policy::node_labels);
+    labels.filter(|(key, _)| *key == HOST_NAME_LABEL).map(|(_, name)| name).collect()
 }
 
 /// Returns the member to which a host name is to be bound, in the form of a label. `None` if no member has it.

@@ -94,17 +94,16 @@ fn print_first_notes(notes: &[String], terminal: &mut Terminal<'_>) {
     }
 }
 
-/// Refuses an applied file that has lost its content, as after a failed download.
-pub(crate) fn refuse_emptied_files(folder: &Path, applied: &PolicyBundle) -> CommandResult {
+/// Refuses a file that must have a manifest, but has lost its content, as after a failed download.
+pub(crate) fn refuse_empty_files(folder: &Path, needs_manifest: impl Fn(&Path) -> bool) -> CommandResult {
     let (_, gaps) = Manifests::read_with_gaps(folder, &BTreeSet::new());
-    for name in applied.files.keys() {
-        let file = folder.join(name);
-        if gaps.get(&file) == Some(&Gap::NoManifest) {
-            let reason = "it has no manifest any more: write it again, or delete it to remove its policies";
-            return Err(refuse(&file, reason));
-        }
+    match gaps.iter().find(|(file, gap)| **gap == Gap::NoManifest && needs_manifest(file)) {
+        Some((file, _)) => Err(refuse(
+            file,
+            "it has no manifest any more: write it again, or delete it to remove its policies",
+        )),
+        None => Ok(()),
     }
-    Ok(())
 }
 
 fn refuse(path: &Path, reason: &str) -> CommandError {

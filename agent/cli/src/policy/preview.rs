@@ -76,6 +76,12 @@ impl Comparison {
         openings(&self.before, &self.after).iter().map(ToString::to_string).collect()
     }
 
+    /// Returns one sentence for each removed policy.
+    pub(crate) fn removals(&self) -> impl Iterator<Item = String> {
+        let removed = self.before.policies.iter().filter(|(name, _)| !self.after.policies.contains_key(name));
+        removed.map(|(_, policy)| format!("{policy} no longer applies"))
+    }
+
     /// Warns of the new policies that select nothing, and returns them. This must come after all notes, where it
     /// is not overlooked.
     pub(crate) fn warn_of_empty_selectors(

@@ -64,7 +64,7 @@ fn unmatched_node_note(cluster: &ClusterState, policy: &Policy, peer: &Peer) -> 
     }
     Some(format!(
         "a rule of {policy} selects no node. The label {HOST_NAME_LABEL} needs a name exactly as in \
-         `weave nodes`. If that node joins later, apply the policies again"
+         `weave nodes`. If that node joins later, run `weave policy apply` again"
     ))
 }
 
