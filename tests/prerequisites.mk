@@ -4,7 +4,7 @@
 COMPILER := rust cc:gcc /usr/include/stdio.h:libc6-dev
 NETWORK := namespaces ip:iproute2 nft:nftables ping:iputils-ping $(addprefix kernel=,bridge veth vxlan nf_tables nft_masq)
 NETWORK_TOOLS := ip:iproute2 tc:iproute2 nft:nftables ping:iputils-ping iptables-nft:iptables iptables-legacy:iptables ipset:ipset \
-                 tcpdump:tcpdump conntrack:conntrack ethtool:ethtool strace:strace nsenter:util-linux sysctl:procps openssl:openssl \
+                 tcpdump:tcpdump conntrack:conntrack ethtool:ethtool strace:strace nsenter:util-linux script:bsdutils sysctl:procps openssl:openssl \
                  curl:curl jq:jq dig:bind9-dnsutils dnsmasq:dnsmasq-base iperf:iperf tinyproxy:tinyproxy-bin /etc/protocols:netbase
 CNI_PLUGINS_PACKAGE := /usr/lib/cni/bridge:containernetworking-plugins
 SYSTEM_TOOLS := $(CNI_PLUGINS_PACKAGE) containerd:containerd runc:runc podman:podman busybox:busybox-static skopeo:skopeo \

@@ -2,6 +2,7 @@
 
 mod admin;
 mod bad_days;
+mod configuration;
 mod fleet;
 mod invitations;
 mod locking;
