@@ -131,7 +131,7 @@ fn any_state(has_history: bool) -> impl Strategy<Value = Edit> {
         ("multicast", words(&["", "true", "false"])),
         ("mtu", words(&["", "0", "1300"])),
         ("no-shortcut", words(&["", "true"])),
-        ("ipv6-prefix", words(&["", "off", "auto", "fd00:6::/64"])),
+        ("ipv6-prefix", words(&["", "off", "auto", "fd00:6::/96"])),
         ("dns-domain", words(&["", "shop.internal"])),
         ("gateways", nodes().boxed()),
         ("flow-readers", prop_oneof![words(&["all"]), nodes()].boxed()),

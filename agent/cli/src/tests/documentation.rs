@@ -6,7 +6,7 @@
 //! | block `sh` in README.md and docs/start/install.md | `tests/netns/tests/operator/readme.rs` runs it on real nodes |
 //! | block `bash` in docs/start/tutorial.md | `tests/netns/tests/operator/tutorial.rs` runs it, and compares its output |
 //! | lines with `# on nodeN` on the pages about encryption, IPv6, multicast, policies and recovery | `tests/netns/tests/operator/task_pages.rs` runs them in the README's mesh |
-//! | blocks in docs/tasks/routes.md and recipes.md | the tests `routes.rs`, `recipes.rs` and `proxy_recipe.rs` run them |
+//! | blocks in docs/tasks/routes.md, git.md and recipes.md | the tests `routes.rs`, `configuration.rs`, `recipes.rs` and `proxy_recipe.rs` run them |
 //! | other blocks, code in a sentence | illustrations. Each `weave` command and each target of `make` must exist |
 
 use std::collections::BTreeSet;
