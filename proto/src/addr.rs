@@ -78,6 +78,8 @@ fn host_mask(host_bits: u8) -> u128 {
 impl Cidr {
     /// The pod CIDR if neither the operator nor a cluster names one.
     pub const DEFAULT_POD_CIDR: Self = Self { first: IpAddr::V4(Ipv4Addr::new(10, 32, 0, 0)), prefix: 12 };
+    pub const ALL_IPV4: Self = Self { first: IpAddr::V4(Ipv4Addr::UNSPECIFIED), prefix: 0 };
+    pub const ALL_IPV6: Self = Self { first: IpAddr::V6(Ipv6Addr::UNSPECIFIED), prefix: 0 };
 
     /// Returns the block `first/prefix`.
     ///
@@ -131,6 +133,11 @@ impl Cidr {
     /// Returns whether the block contains `addr`. An address of the other family is never in it.
     pub fn contains(self, addr: IpAddr) -> bool {
         Self::containing(addr, self.prefix) == Some(self)
+    }
+
+    /// Returns whether `other` is this block, or a part of it.
+    pub fn includes(self, other: Self) -> bool {
+        self.prefix <= other.prefix && self.contains(other.first)
     }
 
     /// Returns whether the blocks have an address in common. One of them then contains the other.

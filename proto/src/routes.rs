@@ -86,6 +86,14 @@ impl Destination {
         }
     }
 
+    /// Returns the network. `None` for a default route.
+    pub const fn network(self) -> Option<Cidr> {
+        match self {
+            Self::Network(network) => Some(network),
+            Self::Default => None,
+        }
+    }
+
     /// Returns the prefix length in bits. Of two routes, the one with the longer prefix wins.
     pub const fn prefix(self) -> u8 {
         match self {

@@ -99,6 +99,8 @@ kinds! {
     // Two keys, a signature and a nickname of 253 bytes take less than 400.
     Admission = 33, "admission", KIB;
     Reachability = 34, "reachability", SMALL;
+    // `MAX_REPORTS` take 102 KiB if all are as long as possible.
+    Exits = 35, "exits", 256 * KIB;
 }
 
 impl Kind {

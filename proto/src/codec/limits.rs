@@ -37,6 +37,7 @@ pub(super) fn validate(message: &Message) -> Result<(), DecodeError> {
         Message::Directory(message) => check_listing(Kind::Directory, message),
         Message::Labels(message) => check_listing(Kind::Labels, message),
         Message::Settings(message) => check_listing(Kind::Settings, message),
+        Message::Exits(message) => check_listing(Kind::Exits, message),
         Message::Members(MembersMessage::Inventory(inventory)) => {
             at_most(Kind::Members, "lists", inventory.lists.len(), MAX_OFFERED_LISTS)
         }

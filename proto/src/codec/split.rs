@@ -78,6 +78,7 @@ pub(super) fn halves(message: &Message) -> Option<(Message, Message)> {
         | Message::Directory(_)
         | Message::Labels(_)
         | Message::Settings(_)
+        | Message::Exits(_)
         | Message::PodAddresses(_)
         | Message::Query(_) => None,
     }

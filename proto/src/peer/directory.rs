@@ -1,8 +1,8 @@
 //! The directory: the DNS names and the multicast groups of all nodes.
 //!
 //! Each peer signs one [`Listing`] with its own entries. The other peers keep the newest one, and pass it on
-//! unchanged. The [labels of containers](super::labels) and the [settings](super::settings) are two further
-//! directories, whose listings have another [`Content`].
+//! unchanged. The [labels of containers](super::labels), the [settings](super::settings) and the uplinks of
+//! [exit nodes](super::exits) are further directories, whose listings have another [`Content`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -15,6 +15,7 @@
 pub mod check;
 pub mod checkpoint;
 pub mod directory;
+pub mod exits;
 pub mod flows;
 mod hello;
 pub mod ipam;
@@ -110,6 +111,8 @@ pub enum Message {
     Labels(DirectoryMessage<labels::NodeLabels>),
     /// The peers' DNS domains and IPv6 ranges.
     Settings(DirectoryMessage<settings::ListedSettings>),
+    /// How the exit nodes reach the destinations of their routes.
+    Exits(DirectoryMessage<exits::ExitListing>),
     /// The member lists and policies of a locked mesh.
     Members(MembersMessage),
     /// A request to the admin node of a locked mesh, or its denial. It is always sent inside

@@ -8,6 +8,7 @@ use weave_ipam::reclaim::RingSnapshot;
 use weave_ipam::{Allocation, Answer, Request};
 use weave_os::random::random_bytes;
 use weave_proto::peer::Query;
+use weave_proto::peer::exits::ExitListing;
 use weave_proto::peer::labels::NodeLabels;
 use weave_proto::{Cidr, PeerKey, PeerName};
 use weave_router::{QueryId, QueryResult, Question, Roster, RosterStep, Router};
@@ -66,6 +67,11 @@ impl EventLoopHandle {
     /// Publishes the labels of this node's containers.
     pub async fn set_labels(&self, labels: NodeLabels) -> Result<(), EventLoopError> {
         self.send(Input::Labels(labels)).await
+    }
+
+    /// Publishes how this node reaches the destinations of the routes that name it.
+    pub async fn set_exit_listing(&self, listing: ExitListing) {
+        self.notify(Input::ExitListing(listing)).await;
     }
 
     /// Adds peers to connect to. Returns when the change is on the disk.

@@ -11,6 +11,7 @@ use weave_ipam::{Allocation, Answer, Request};
 use weave_peer::PeerEvent;
 use weave_proto::peer::PodAddress;
 use weave_proto::peer::directory::Entries;
+use weave_proto::peer::exits::ExitListing;
 use weave_proto::peer::labels::NodeLabels;
 use weave_proto::{Cidr, PeerKey, PeerName};
 use weave_router::{QueryId, QueryResult, Question, Roster, RosterStep, Router};
@@ -97,6 +98,8 @@ pub enum Input {
     Entries(Entries),
     /// The labels of this node's containers.
     Labels(NodeLabels),
+    /// How this node reaches the destinations of the routes that name it.
+    ExitListing(ExitListing),
     /// Calls the function with the router.
     Read(Box<dyn FnOnce(&Router) + Send>),
     /// Calls the function with the router, and confirms when its changes are on the disk.

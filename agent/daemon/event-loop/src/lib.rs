@@ -41,6 +41,7 @@ use weave_members::MembersView;
 use weave_os::time::unix_time;
 use weave_peer::PeerEvent;
 use weave_proto::peer::directory::Directory;
+use weave_proto::peer::exits::ExitListing;
 use weave_proto::peer::{PodAddress, RoutedBody};
 use weave_reporting::recorder::recorder;
 use weave_router::{QueryId, Router};
@@ -69,6 +70,7 @@ pub struct EventLoop {
     batches: mpsc::Sender<Batch>,
     pods: mpsc::Sender<PodAddress>,
     directory: watch::Sender<Directory>,
+    exit_listings: watch::Sender<Directory<ExitListing>>,
     allocations: Allocations,
     label_changes: watch::Sender<()>,
     /// The callers that wait for answers of the allocator, by the number of their request.
@@ -100,6 +102,7 @@ impl EventLoop {
             batches,
             pods,
             directory: watch::Sender::default(),
+            exit_listings: watch::Sender::default(),
             allocations: Allocations::default(),
             label_changes: watch::Sender::default(),
             callers: BTreeMap::new(),
@@ -113,6 +116,11 @@ impl EventLoop {
     /// Subscribes to the names and multicast groups of all nodes.
     pub fn directory(&self) -> watch::Receiver<Directory> {
         self.directory.subscribe()
+    }
+
+    /// Subscribes to the listings of all exit nodes, including this one.
+    pub fn exit_listings(&self) -> watch::Receiver<Directory<ExitListing>> {
+        self.exit_listings.subscribe()
     }
 
     /// Subscribes to changes of the labels of other nodes' containers.
@@ -256,6 +264,7 @@ impl EventLoop {
             Input::Ring(caller) => respond(caller, self.router.ipam().ring_snapshot()),
             Input::Entries(entries) => self.router.set_entries(entries, now),
             Input::Labels(labels) => self.router.set_labels(labels, now),
+            Input::ExitListing(listing) => self.router.set_exit_listing(listing, now),
             Input::Read(read) => read(&self.router),
             Input::Change(change, done) => {
                 change(&mut self.router, now);

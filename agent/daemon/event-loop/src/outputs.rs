@@ -3,10 +3,11 @@
 
 use std::time::Instant;
 
+use tokio::sync::watch;
 use weave_dataplane::driver::DriverCommand;
 use weave_proto::PeerName;
 use weave_proto::peer::PodAddress;
-use weave_proto::peer::directory::ListedPeer;
+use weave_proto::peer::directory::{Directory, ListedPeer};
 use weave_router::Output;
 
 use crate::effect::{Batch, Effect, QueryEvent};
@@ -87,7 +88,8 @@ impl EventLoop {
             }
 
             Output::PodAddresses(pods) => self.forward_pods(pods),
-            Output::Listed(peer, listed) => self.update_directory(peer, listed),
+            Output::Listed(peer, listed) => update_directory(&self.directory, peer, listed),
+            Output::ExitListed(peer, listed) => update_directory(&self.exit_listings, peer, listed),
             Output::LabelsChanged => self.label_changes.send_replace(()),
             Output::Lost(allocations) => log::lost(&allocations),
             Output::Notify(notice) => {
@@ -105,15 +107,6 @@ impl EventLoop {
             // same addresses later.
             let _ = self.pods.try_send(pod);
         }
-    }
-
-    fn update_directory(&self, peer: PeerName, listed: Option<ListedPeer>) {
-        self.directory.send_modify(|directory| {
-            match listed {
-                Some(listed) => directory.insert(peer, listed),
-                None => directory.remove(&peer),
-            };
-        });
     }
 
     /// Marks the status as outdated by a batch.
@@ -174,4 +167,17 @@ impl Confirmed {
             None
         }
     }
+}
+
+fn update_directory<C>(
+    directory: &watch::Sender<Directory<C>>,
+    peer: PeerName,
+    listed: Option<ListedPeer<C>>,
+) {
+    directory.send_modify(|directory| {
+        match listed {
+            Some(listed) => directory.insert(peer, listed),
+            None => directory.remove(&peer),
+        };
+    });
 }

@@ -33,6 +33,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::{discriminant, take};
 
 use weave_proto::peer::directory::{DirectoryMessage, Entries, Listing};
+use weave_proto::peer::exits::ExitListing;
 use weave_proto::peer::ipam::{Donation, MAX_DONATIONS};
 use weave_proto::peer::labels::NodeLabels;
 use weave_proto::peer::settings::ListedSettings;
@@ -93,6 +94,7 @@ pub struct SendQueue {
     directory: DirectoryQueue<Entries>,
     labels: DirectoryQueue<NodeLabels>,
     settings: DirectoryQueue<ListedSettings>,
+    exits: DirectoryQueue<ExitListing>,
     queries: VecDeque<QueryUnicast>,
     /// Memory that `queries` take, in bytes.
     query_bytes: usize,
@@ -116,6 +118,7 @@ impl SendQueue {
             Message::Directory(message) => self.directory.push(message),
             Message::Labels(message) => self.labels.push(message),
             Message::Settings(message) => self.settings.push(message),
+            Message::Exits(message) => self.exits.push(message),
             Message::Members(message) => {
                 self.members.retain(|queued| discriminant(queued) != discriminant(&message));
                 self.members.push_back(message);
@@ -160,6 +163,7 @@ impl SendQueue {
             || !self.directory.versions.news.is_empty()
             || !self.labels.versions.news.is_empty()
             || !self.settings.versions.news.is_empty()
+            || !self.exits.versions.news.is_empty()
     }
 
     /// Removes and returns the most urgent message, skipping news that are held back.
@@ -180,6 +184,7 @@ impl SendQueue {
             .or_else(|| self.digest.take().map(Message::Digest))
             .or_else(|| self.summary.take().map(Message::Summary))
             .or_else(|| self.settings.pop(policy).map(Message::Settings))
+            .or_else(|| self.exits.pop(policy).map(Message::Exits))
             .or_else(|| self.labels.pop(policy).map(Message::Labels))
             .or_else(|| self.directory.pop(policy).map(Message::Directory))
             .or_else(|| self.pop_query().map(Message::Query))

@@ -10,6 +10,7 @@ use weave_members::{MembersConfig, MembersView, StoredLists};
 use weave_paths::{EncryptionPolicy, Probe, SavedPath};
 use weave_proto::local::control::Failure;
 use weave_proto::peer::directory::ListedPeer;
+use weave_proto::peer::exits::ExitListing;
 use weave_proto::peer::members::PolicyBundle;
 use weave_proto::peer::{Hello, MeshHandshake, Message, PodAddress, Refusal};
 use weave_proto::{Nickname, PeerName};
@@ -122,6 +123,8 @@ pub enum Output {
     Listed(PeerName, Option<ListedPeer>),
     /// The result of [`Router::remote_identities`](crate::Router::remote_identities) may have changed.
     LabelsChanged,
+    /// Replace what a peer lists as an exit node. `None` removes it.
+    ExitListed(PeerName, Option<ListedPeer<ExitListing>>),
     /// The member list, its policies, or the standing of this node have changed.
     Members(MembersView),
     /// Work on a query of another agent, and pass the result to [`Router::answer`](crate::Router::answer).

@@ -9,6 +9,7 @@
 mod data_plane;
 mod directories;
 mod directory;
+mod exits;
 mod features;
 mod ipam_gossip;
 mod ipam_outputs;

@@ -12,6 +12,7 @@ use crate::peer::checkpoint::{
     Base, Checkpoint, CheckpointState, ImportedEntry, Opinion, Owner, SignedCheckpoint, Stance,
 };
 use crate::peer::directory::{DirectoryMessage, Entries, Listing, NameEntry};
+use crate::peer::exits::{ExitListing, ExitReport, Uplink};
 use crate::peer::ipam::{
     Accepted, Ballot, Candidacy, Decision, Donation, Electorate, Founding, HeirProposal, IpamPhase, Removal,
     RemovalOpinion, Signature, SpaceNeed, UniverseState, Vote,
@@ -70,6 +71,7 @@ pub(super) fn pinned() -> Vec<(&'static str, Message)> {
         ("directory_summary", Message::Directory(DirectoryMessage::Summary(7))),
         ("labels", Message::Labels(DirectoryMessage::Listing(Box::new(labels())))),
         ("settings", Message::Settings(DirectoryMessage::Listing(Box::new(settings())))),
+        ("exits", Message::Exits(DirectoryMessage::Listing(Box::new(exits())))),
         ("routed", Message::Routed(routed())),
         ("pod_addresses_sealed", Message::PodAddresses(pods())),
         ("query", Message::Query(query(QueryStep::Ask("{\"query\":\"status\"}".to_owned())))),
@@ -224,6 +226,18 @@ pub(super) fn labels() -> Listing<NodeLabels> {
 fn settings() -> Listing<ListedSettings> {
     let ipv6_range = "fd00::a20:0/108".parse::<Cidr>().unwrap().try_into().ok();
     let entries = ListedSettings { dns_domain: Some("shop.internal".to_owned()), ipv6_range };
+    Listing { owner: name(1), uid: PeerUid(3), version: GossipVersion(700), entries, signature: signature(1) }
+}
+
+fn exits() -> Listing<ExitListing> {
+    let uplink = Uplink {
+        network: "0.0.0.0/0".parse().unwrap(),
+        device: "eth0".to_owned(),
+        source: Some([198, 51, 100, 2].into()),
+        is_by_default_route: true,
+    };
+    let report = ExitReport { network: None, uplinks: vec![uplink], lost: vec!["::/0".parse().unwrap()] };
+    let entries = ExitListing { reports: vec![report] };
     Listing { owner: name(1), uid: PeerUid(3), version: GossipVersion(700), entries, signature: signature(1) }
 }
 

@@ -30,6 +30,7 @@ pub(super) fn variants(message: &Message) -> Vec<Message> {
         Message::Directory(message) => extremes(message).into_iter().map(Message::Directory).collect(),
         Message::Labels(message) => extremes(message).into_iter().map(Message::Labels).collect(),
         Message::Settings(message) => extremes(message).into_iter().map(Message::Settings).collect(),
+        Message::Exits(message) => extremes(message).into_iter().map(Message::Exits).collect(),
         Message::Members(message) => extremes(message).into_iter().map(Message::Members).collect(),
         Message::AdvertisementRequest(_)
         | Message::Admission(_)

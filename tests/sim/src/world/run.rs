@@ -193,6 +193,7 @@ impl World {
             }
             Output::QueryEnded { .. }
             | Output::LabelsChanged
+            | Output::ExitListed(..)
             | Output::CloseSessions(_)
             | Output::Resolve(_)
             | Output::LinkHandshake { .. }

@@ -1,4 +1,4 @@
-//! Passes the events of the mesh to all three [directories](super::directory), each of which replicates one
+//! Passes the events of the mesh to all [directories](super::directory), each of which replicates one
 //! signed listing per peer.
 
 use std::sync::Arc;
@@ -7,6 +7,7 @@ use std::time::Instant;
 use weave_proto::PeerName;
 use weave_proto::peer::Signer;
 use weave_proto::peer::directory::Entries;
+use weave_proto::peer::exits::ExitListing;
 use weave_proto::peer::labels::NodeLabels;
 use weave_proto::peer::settings::ListedSettings;
 use weave_topology::LinkId;
@@ -18,6 +19,7 @@ pub(super) struct Directories {
     pub(super) names: DirectoryState<Entries>,
     pub(super) labels: DirectoryState<NodeLabels>,
     pub(super) settings: DirectoryState<ListedSettings>,
+    pub(super) exits: DirectoryState<ExitListing>,
 }
 
 impl Directories {
@@ -26,6 +28,7 @@ impl Directories {
             names: DirectoryState::new(me, Arc::clone(signer), now),
             labels: DirectoryState::new(me, Arc::clone(signer), now),
             settings: DirectoryState::new(me, Arc::clone(signer), now),
+            exits: DirectoryState::new(me, Arc::clone(signer), now),
         }
     }
 
@@ -33,24 +36,28 @@ impl Directories {
         self.names.add_link(link);
         self.labels.add_link(link);
         self.settings.add_link(link);
+        self.exits.add_link(link);
     }
 
     pub(super) fn drop_link(&mut self, link: LinkId, now: Instant) {
         self.names.drop_link(link, now);
         self.labels.drop_link(link, now);
         self.settings.drop_link(link, now);
+        self.exits.drop_link(link, now);
     }
 
     pub(super) fn update_peer(&mut self, mesh: &mut Mesh<'_>, peer: PeerName, now: Instant) {
         self.names.update_peer(mesh, peer, now);
         self.labels.update_peer(mesh, peer, now);
         self.settings.update_peer(mesh, peer, now);
+        self.exits.update_peer(mesh, peer, now);
     }
 
     pub(super) fn sync(&mut self, mesh: &mut Mesh<'_>, now: Instant) {
         self.names.sync(mesh, now);
         self.labels.sync(mesh, now);
         self.settings.sync(mesh, now);
+        self.exits.sync(mesh, now);
     }
 
     /// Returns when to call [`Self::sync`], and the reason.
@@ -59,6 +66,7 @@ impl Directories {
             (self.names.poll_timeout(), "send or compare names and groups"),
             (self.labels.poll_timeout(), "send or compare labels"),
             (self.settings.poll_timeout(), "send or compare settings"),
+            (self.exits.poll_timeout(), "send or compare the uplinks of exit nodes"),
         ];
         timers.into_iter().filter_map(|(at, reason)| Some((at?, reason))).min_by_key(|&(at, _)| at)
     }

@@ -1,5 +1,5 @@
 //! Replicates a directory: one signed listing per peer. One directory has the DNS names and multicast groups,
-//! a second one has the labels of containers, and a third one the settings that peers compare.
+//! and others have the labels of containers, the settings that peers compare, and the uplinks of exit nodes.
 //!
 //! * **Publish.** A peer sends its new listing to all neighbours.
 //! * **Announce.** Each of those sends only the listing's version to its other neighbours, as *news*. A peer

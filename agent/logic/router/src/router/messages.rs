@@ -35,13 +35,19 @@ impl Router {
                 let result = self.directories.settings.handle_message(mesh, link, message, now);
                 self.note_if_rejected(from, result);
             }
+            (Message::Exits(message), Some(from)) => {
+                let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
+                let result = self.directories.exits.handle_message(mesh, link, message, now);
+                self.note_if_rejected(from, result);
+            }
             // The link has ended, or is not accepted yet.
             (
                 Message::Ipam(_)
                 | Message::Donations(_)
                 | Message::Directory(_)
                 | Message::Labels(_)
-                | Message::Settings(_),
+                | Message::Settings(_)
+                | Message::Exits(_),
                 None,
             ) => {}
             (message, from) => self.on_topology_message(link, from, message, now),

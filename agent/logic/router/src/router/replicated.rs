@@ -1,9 +1,10 @@
-//! What differs between the three directories: their messages, their outputs, and their names in errors.
+//! What differs between the directories: their messages, their outputs, and their names in errors.
 
 use std::fmt;
 
 use weave_proto::PeerName;
 use weave_proto::peer::directory::{Content, Entries, ListedPeer};
+use weave_proto::peer::exits::ExitListing;
 use weave_proto::peer::labels::NodeLabels;
 use weave_proto::peer::settings::ListedSettings;
 use weave_proto::peer::{DirectoryMessage, Message};
@@ -57,12 +58,25 @@ impl Replicated for ListedSettings {
     }
 }
 
-/// One of the three directories.
+impl Replicated for ExitListing {
+    const KIND: DirectoryKind = DirectoryKind::Exits;
+
+    fn message(message: DirectoryMessage<Self>) -> Message {
+        Message::Exits(message)
+    }
+
+    fn output(peer: PeerName, listed: Option<ListedPeer<Self>>) -> Option<Output> {
+        Some(Output::ExitListed(peer, listed))
+    }
+}
+
+/// One of the directories.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum DirectoryKind {
     Names,
     Labels,
     Settings,
+    Exits,
 }
 
 impl fmt::Display for DirectoryKind {
@@ -71,6 +85,7 @@ impl fmt::Display for DirectoryKind {
             Self::Names => "names and groups",
             Self::Labels => "labels",
             Self::Settings => "settings",
+            Self::Exits => "uplinks",
         })
     }
 }
@@ -94,8 +109,8 @@ impl fmt::Display for ListingError {
                 f.write_str("the mesh has too many names and multicast groups")
             }
             Self::TooMany(DirectoryKind::Labels) => f.write_str("the mesh has too many labels of containers"),
-            Self::TooMany(DirectoryKind::Settings) => {
-                f.write_str("the mesh has too many listings of settings")
+            Self::TooMany(kind @ (DirectoryKind::Settings | DirectoryKind::Exits)) => {
+                write!(f, "the mesh has too many listings of {kind}")
             }
         }
     }

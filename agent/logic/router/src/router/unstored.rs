@@ -107,6 +107,7 @@ fn depends_on_store(output: &Output, me: PeerName) -> bool {
         | Output::PodAddresses(_)
         | Output::Listed(..)
         | Output::LabelsChanged
+        | Output::ExitListed(..)
         | Output::Members(_)
         | Output::Query { .. }
         | Output::QueryEnded { .. }

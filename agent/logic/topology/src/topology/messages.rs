@@ -63,7 +63,7 @@ impl Topology {
             Message::Ipam(_) | Message::Donations(_) => {
                 return unexpected(UnexpectedMessage::Ipam);
             }
-            Message::Directory(_) | Message::Labels(_) | Message::Settings(_) => {
+            Message::Directory(_) | Message::Labels(_) | Message::Settings(_) | Message::Exits(_) => {
                 return unexpected(UnexpectedMessage::Directory);
             }
             Message::Members(_) => return unexpected(UnexpectedMessage::Members),
