@@ -112,8 +112,10 @@ pub enum Expression {
     DestinationNatByMap(IpFamily, String),
     /// Looks the value up in a map of addresses with ports, and translates the destination to the result.
     DestinationNatToEndpoint(IpFamily, String),
-    /// Translates the source address of the connection, and chooses a random source port.
-    SourceNat(IpAddr),
+    /// Translates the source address of the connection.
+    SourceNat(IpAddr, SourcePorts),
+    /// Translates the source address, with a source port in this range.
+    SourceNatToPorts(IpAddr, SourcePorts, RangeInclusive<u16>),
     /// Translates the source to the address in the first register, and keeps the port if it can.
     SourceNatToRegister(IpFamily),
     /// Translates the source address to that of the output device.
@@ -337,7 +339,16 @@ impl Rule {
 
     /// Translates the source address, and chooses a random source port.
     pub fn source_nat(self, address: IpAddr) -> Self {
-        self.with(Expression::SourceNat(address))
+        self.source_nat_with(address, SourcePorts::Random)
+    }
+
+    pub fn source_nat_with(self, address: IpAddr, ports: SourcePorts) -> Self {
+        self.with(Expression::SourceNat(address, ports))
+    }
+
+    /// Translates the source address, with a source port in `first..=last`.
+    pub fn source_nat_to_ports(self, address: IpAddr, ports: SourcePorts, first: u16, last: u16) -> Self {
+        self.with(Expression::SourceNatToPorts(address, ports, first..=last))
     }
 
     /// Translates the source address to itself, so that no later rule translates it.

@@ -181,6 +181,7 @@ pub const NFTA_NAT_TYPE: u16 = 1;
 pub const NFTA_NAT_FAMILY: u16 = 2;
 pub const NFTA_NAT_REG_ADDR_MIN: u16 = 3;
 pub const NFTA_NAT_REG_PROTO_MIN: u16 = 5;
+pub const NFTA_NAT_REG_PROTO_MAX: u16 = 6;
 pub const NFTA_NAT_FLAGS: u16 = 7;
 
 pub const NFTA_OBJ_TABLE: u16 = 1;
@@ -309,6 +310,8 @@ pub const NFT_REG_1: u32 = libc::NFT_REG_1 as u32;
 
 pub const NFT_REG32_00: u32 = libc::NFT_REG32_00 as u32;
 
+pub const NFT_RT_NEXTHOP4: u32 = 1;
+pub const NFT_RT_NEXTHOP6: u32 = 2;
 pub const NFT_RT_TCPMSS: u32 = 3;
 
 pub const NFT_SET_INTERVAL: u32 = libc::NFT_SET_INTERVAL as u32;

@@ -2,6 +2,7 @@
 //!
 //! The kernel knows each kind of expression by a name, such as `cmp`, and has an enum with its attributes.
 
+use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use super::field::{Mask, Source};
@@ -71,9 +72,12 @@ impl Expression {
                 look_up(list, map, Lookup::LoadInto(FIRST_REGISTER));
                 nat_to_endpoint(list, *family);
             }
-            Self::SourceNat(address) => {
+            Self::SourceNat(address, ports) => {
                 load_constant(list, Register::FIRST, &octets(*address));
-                nat(list, NFT_NAT_SNAT, IpFamily::of(*address), SourcePorts::Random);
+                nat(list, NFT_NAT_SNAT, IpFamily::of(*address), *ports);
+            }
+            Self::SourceNatToPorts(address, choice, ports) => {
+                source_nat_to_ports(list, *address, *choice, ports)
             }
             Self::SourceNatToRegister(family) => nat(list, NFT_NAT_SNAT, *family, SourcePorts::Keep),
             Self::Masquerade(ports) => {
@@ -126,6 +130,10 @@ fn load(list: &mut Message, field: &Field, to: Register) {
             data.number(NFTA_CT_DREG, register);
             data.number(NFTA_CT_KEY, key);
             data.bytes(NFTA_CT_DIRECTION, &[IP_CT_DIR_ORIGINAL]);
+        }),
+        Source::Route(key) => append(list, "rt", |data| {
+            data.number(NFTA_RT_DREG, register);
+            data.number(NFTA_RT_KEY, key);
         }),
         Source::Zero => load_constant(list, to, &vec![0; field.length as usize]),
     }
@@ -238,6 +246,28 @@ fn masquerade_to_ports(list: &mut Message, choice: SourcePorts, ports: &RangeInc
         data.number(NFTA_MASQ_FLAGS, nat_flags(choice) | NF_NAT_RANGE_PROTO_SPECIFIED);
         data.number(NFTA_MASQ_REG_PROTO_MIN, FIRST_REGISTER);
         data.number(NFTA_MASQ_REG_PROTO_MAX, second.number());
+    });
+}
+
+fn source_nat_to_ports(
+    list: &mut Message,
+    address: IpAddr,
+    choice: SourcePorts,
+    ports: &RangeInclusive<u16>,
+) {
+    // As nft does, give each value a 16-byte register.
+    let first_port = Register::FIRST.after(16);
+    let last_port = first_port.after(16);
+    load_constant(list, Register::FIRST, &octets(address));
+    load_constant(list, first_port, &ports.start().to_be_bytes());
+    load_constant(list, last_port, &ports.end().to_be_bytes());
+    append(list, "nat", |data| {
+        data.number(NFTA_NAT_TYPE, NFT_NAT_SNAT);
+        data.number(NFTA_NAT_FAMILY, u32::from(IpFamily::of(address).number()));
+        data.number(NFTA_NAT_REG_ADDR_MIN, FIRST_REGISTER);
+        data.number(NFTA_NAT_REG_PROTO_MIN, first_port.number());
+        data.number(NFTA_NAT_REG_PROTO_MAX, last_port.number());
+        data.number(NFTA_NAT_FLAGS, nat_flags(choice) | NF_NAT_RANGE_MAP_IPS | NF_NAT_RANGE_PROTO_SPECIFIED);
     });
 }
 

@@ -30,6 +30,8 @@ pub(super) enum Source {
     Connection(u32),
     /// A property of the first packet of that connection, before any translation (`NFT_CT_…`).
     Original(u32),
+    /// A property of the packet's route (`NFT_RT_…`).
+    Route(u32),
     /// A constant with all bits cleared.
     Zero,
 }
@@ -97,6 +99,9 @@ impl Field {
         Self { source: Source::Original(NFT_CT_DST_IP6), length: 16, mask: None };
     /// The labels of the packet's connection, one bit each (host byte order).
     pub const CONNECTION_LABELS: Self = Self::connection(NFT_CT_LABELS, 16);
+    /// The router to which a packet is sent, or its destination if there is none. Known only after routing.
+    pub const IPV4_NEXT_HOP: Self = Self { source: Source::Route(NFT_RT_NEXTHOP4), length: 4, mask: None };
+    pub const IPV6_NEXT_HOP: Self = Self { source: Source::Route(NFT_RT_NEXTHOP6), length: 16, mask: None };
     /// The port 0, for packets without ports.
     pub const NO_PORT: Self = Self { source: Source::Zero, length: 2, mask: None };
 

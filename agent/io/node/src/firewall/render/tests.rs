@@ -93,7 +93,7 @@ fn translations(spec: &NodeSpec) -> (usize, usize) {
     let ends: Vec<_> = rules.filter_map(|rule| rule.expressions().last()).collect();
     let count = |is: fn(&Expression) -> bool| ends.iter().filter(|end| is(end)).count();
     (
-        count(|end| matches!(end, Expression::SourceNat(_))),
+        count(|end| matches!(end, Expression::SourceNat(..))),
         count(|end| matches!(end, Expression::Masquerade(_))),
     )
 }
