@@ -1,6 +1,7 @@
 //! `weave route`: adds, lists and removes the routes that send the traffic of containers through other nodes.
 
 mod effects;
+mod list;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -18,10 +19,10 @@ use weave_routes::is_same;
 use weave_status::peers::{
     locked_membership, member_names, reachable_peers, resolve_member, split_lists, unique_labels,
 };
-use weave_status::render::Table;
-use weave_status::routes::{exit_names, failures, is_confirmed, remedy};
+use weave_status::routes::{failures, is_confirmed, remedy};
 
 use self::effects::{MAX_NAMED, affected_containers, describe_addition, describe_removal};
+use self::list::{list, remarks};
 use super::change_args::ChangeArgs;
 use super::client::AgentClient;
 use super::configuration::{Mesh, Scope, namespace, parse_exception};
@@ -66,7 +67,7 @@ pub(super) enum RouteAction {
     #[command(long_about = ADD)]
     Add(AddArgs),
 
-    /// List the routes, and the exit nodes that this node uses
+    /// List the routes, the exit nodes that this node uses, and the addresses with which traffic leaves them
     List(JsonArgs),
 
     /// Remove a route, or some of its namespaces
@@ -249,18 +250,6 @@ fn way_back(state: &RouteStatus) -> Option<String> {
     })
 }
 
-/// Returns the problems of a route on one node, and the containers there that it cannot cover.
-fn remarks(state: &RouteStatus) -> Vec<String> {
-    let mut remarks = state.problems.clone();
-    if !state.unattached.is_empty() {
-        remarks.push(format!(
-            "the route does not apply to containers outside weave's networks, which keep using their own node's address: {}",
-            abridged(&state.unattached, MAX_NAMED)
-        ));
-    }
-    remarks
-}
-
 /// Names a node's containers that have a second network, if the route applies to all containers. The status names
 /// these only after they have tried to use such a route.
 fn second_networks(state: &RouteStatus, containers: &[AffectedContainer]) -> Option<String> {
@@ -296,36 +285,4 @@ fn problems_of_nodes(agent: &AgentClient, route: &Route, containers: &[AffectedC
         notes.extend(problems.map(|problem| format!("on {node}, {problem}")));
     }
     notes
-}
-
-fn list(status: &Status, output: JsonArgs, terminal: &mut Terminal<'_>) -> CommandResult {
-    let routes = &status.node.routes;
-    if output.json {
-        return terminal.print_json(routes);
-    }
-    if routes.is_empty() {
-        return terminal.print_line("This node has no routes through other nodes.");
-    }
-
-    let has_exceptions = routes.iter().any(|state| !state.route.except.is_empty());
-    let mut table = Table::default();
-    let headings =
-        ["DESTINATION", "FROM", "VIA", "ACTIVE"].into_iter().chain(has_exceptions.then_some("EXCEPT"));
-    table.row(headings.map(str::to_owned));
-    let mut notes = Vec::new();
-    for state in routes {
-        let route = &state.route;
-        let active = state.active.as_ref().map_or("none", |exit| &exit.node);
-        let cells = [route.to.to_string(), route.sources(), exit_names(route), active.to_owned()];
-        let except = Vec::from_iter(route.except.iter().map(Cidr::to_string)).join(",");
-        table.row(cells.into_iter().chain(has_exceptions.then_some(except)));
-
-        let faults = [failures(state)].into_iter().chain(remarks(state));
-        notes.extend(
-            faults.filter(|text| !text.is_empty()).map(|text| format!("the route to {route}: {text}")),
-        );
-    }
-    terminal.print_table(&table)?;
-    terminal.print_notes(notes);
-    Ok(())
 }

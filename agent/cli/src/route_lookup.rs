@@ -5,16 +5,15 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde::Serialize;
-use weave_proto::PeerName;
 use weave_proto::local::control::{PeerAnswer, PeerQuery};
 use weave_proto::local::status::{RouteStatus, Status};
 use weave_proto::routes::Destination;
-use weave_routes::selects;
-use weave_routes::uplink::is_private;
+use weave_proto::{Cidr, PeerName};
+use weave_routes::{is_private, selects};
 use weave_status::answers::health::{MAX_PARALLEL, NODE_TIMEOUT, QUERY};
 use weave_status::containers::split_name;
 use weave_status::peers::is_node_address;
-use weave_status::routes::{failures, route_for};
+use weave_status::routes::{exit_for, failures, route_for};
 
 use crate::client::{AgentClient, ClientError};
 use crate::resolver::{Candidate, Resolver};
@@ -76,11 +75,15 @@ pub(crate) fn route_of(
     let Some(state) = route.filter(|state| !is_node || state.route.to != Destination::Default) else {
         return Ok(None);
     };
+    let mut state = state.clone();
+    if let Some(address) = to {
+        state.active = exit_for(&state, address).cloned();
+    }
     let is_remote = state.active.as_ref().is_some_and(|exit| exit.peer != Some(source.peer));
     Ok(Some(TakenRoute {
         has_second_network: state.with_second_network.contains(&source.allocation.address),
         unless_own_network: to.filter(|_| is_remote && state.route.to == Destination::Default),
-        state: state.clone(),
+        state,
     }))
 }
 
@@ -104,6 +107,9 @@ impl TakenRoute {
         let reasons = failures(&self.state);
         match &self.state.active {
             Some(exit) => format!("the route to {route} leads through the exit node {}", exit.node),
+            None if reasons.is_empty() && self.state.active_by_family.is_some() => {
+                format!("no exit node of the route to {route} reaches the internet in this IP family")
+            }
             None if reasons.is_empty() => format!("the route to {route} has no working exit node yet"),
             None => format!("the route to {route} has no working exit node: {reasons}"),
         }
@@ -116,7 +122,7 @@ impl TakenRoute {
 
     /// Returns whether the destination has a private address, which suggests that [`Self::own_network_advice`] applies.
     pub(crate) fn may_be_own_network(&self) -> bool {
-        self.unless_own_network.is_some_and(is_private)
+        self.unless_own_network.map(Cidr::host).is_some_and(is_private)
     }
 
     /// Says how to reach the destination if it is in a network of the exit node, which only that node knows.

@@ -231,8 +231,14 @@ pub fn route(states: [ExitState; 2]) -> RouteStatus {
         node: exit.node.clone(),
         state,
         reason: None,
+        uplinks: Vec::new(),
+        lost: Vec::new(),
+        source_changes: Vec::new(),
     });
     RouteStatus {
+        active_by_family: None,
+        errors: Vec::new(),
+        own_networks: Vec::new(),
         active: states.iter().position(|state| *state == ExitState::Ready).map(|index| via[index].clone()),
         exits: exits.collect(),
         problems: Vec::new(),

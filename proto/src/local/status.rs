@@ -41,7 +41,7 @@ pub use router::{
     ConnectionState, ConnectionStatus, ControlTrust, DataEncryption, EncryptionStatus, PeerLinkStatus,
     PeerStatus, RouterStatus, TargetStatus,
 };
-pub use routes::{ExitState, ExitStatus, RouteStatus};
+pub use routes::{ActiveByFamily, ExitState, ExitStatus, RouteStatus, SourceChange};
 
 /// The status of an agent at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -179,7 +179,7 @@ mod tests {
             ("routes.yml", "[]", "must be routes.yaml"),
             (KEY, "- {to: default, via: [a], form: [billing]}", "form"),
             (KEY, "- {to: 192.168.7.1/24, via: [a]}", "did you mean 192.168.7.0/24"),
-            (KEY, "- {to: 10.0.0.0/8, via: [a]}", "pod CIDR"),
+            (KEY, "- {to: 10.33.0.0/16, via: [a]}", "pod CIDR"),
             (KEY, "- {to: default, via: []}", "needs an exit node"),
             (KEY, "- {to: default, via: [a]}\n- {to: default, via: [b]}", "both apply"),
         ] {

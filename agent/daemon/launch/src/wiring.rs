@@ -48,6 +48,7 @@ use weave_peer::Secrets;
 use weave_proto::PeerName;
 use weave_proto::local::status::NodeStatus;
 use weave_proto::peer::directory::Directory;
+use weave_proto::peer::exits::ExitListing;
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::{NodeSnapshot, Router};
 use weave_settings::resolve::Resolved;
@@ -161,7 +162,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     let traffic = TrafficHandles { policies, flow_log, exits: wiring.spawn_exits(settings, name) };
     let node_parts =
         NodeParts { name, has_tun, steering, presence: store.presence(), status: channels.node_status };
-    wiring.spawn_event_loop(store, peers, channels.core, &traffic.flow_log);
+    wiring.spawn_event_loop(store, peers, channels.core, &traffic);
     wiring.spawn_node_sync(settings, node_parts, &traffic)?;
 
     let directory = wiring.spawn_directory(settings)?;
@@ -245,6 +246,7 @@ struct Wiring {
     /// The receiver is created together with the sender, so that it misses no snapshot.
     snapshots: watch::Receiver<Option<NodeSnapshot>>,
     directory: watch::Receiver<Directory>,
+    exit_listings: watch::Receiver<Directory<ExitListing>>,
     label_changes: watch::Receiver<()>,
     shutdown: watch::Receiver<bool>,
     exposure: ExposureSetting,
@@ -345,6 +347,7 @@ impl Wiring {
             routes,
             snapshots: snapshot_reader,
             directory: event_loop.directory(),
+            exit_listings: event_loop.exit_listings(),
             label_changes: event_loop.label_changes(),
             dns_names,
             log_access: LogAccess::new(identity.clone(), members.subscribe()),

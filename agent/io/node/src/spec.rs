@@ -15,6 +15,7 @@ use weave_proto::names::USUAL;
 use weave_proto::routes::Route;
 use weave_proto::{Cidr, Ipv6Range, Names, PeerName};
 use weave_routes::forwarding::{Forwarding, Selection};
+use weave_routes::uplink::UplinkRules;
 
 /// Everything that determines the node's kernel state. Objects of the agent that do not follow from it are removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -165,8 +166,8 @@ pub struct RoutesSpec {
     pub resolvers: BTreeSet<IpAddr>,
     /// The routes whose packets this node forwards as an exit node.
     pub served: Vec<Route>,
-    /// The networks to which it does not forward those of a default route.
-    pub own_networks: BTreeSet<Cidr>,
+    /// Where these packets may leave, and with which source address.
+    pub uplinks: UplinkRules,
 }
 
 /// What to do when another firewall drops forwarded packets.

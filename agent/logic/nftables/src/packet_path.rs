@@ -164,7 +164,8 @@ stages! {
     PROBE_FORWARDED: Inet PROBE_TABLE "late", filter(Postrouting, -500),
         "Counts and drops test packets that other firewalls have forwarded.";
     TO_EXIT_NODES: Inet ROUTES_TABLE "leave", filter(Postrouting, RAW - 1),
-        "Drops routed packets that would leave outside a tunnel, and clears the mark, which VXLAN would inherit.";
+        "Drops routed packets that would leave outside a tunnel, and clears the mark, which VXLAN would inherit. \
+         On an exit node, it keeps the packets for a lost network from the default gateway.";
     CONTAINMENT: Inet TABLE "postrouting", filter(Postrouting, RAW),
         "Drops packets for pods that would leave outside the overlay. Only this hook knows the final route.";
     OTHER_AGENTS_PORTS: Inet TABLE "to_other_agents", nat(Postrouting, SRCNAT - 20),
@@ -177,6 +178,8 @@ stages! {
         "Gives outside clients the node's overlay address, before kube-proxy can masquerade them with another.";
     HOST_PORT_CLIENTS: Inet PORTS_TABLE "to_pod", nat(Postrouting, SRCNAT + 1),
         "Masquerades the clients of host ports to which a pod could not reply, unless an earlier chain has.";
+    EXIT_SOURCE: Inet ROUTES_TABLE "exit_source", nat(Postrouting, SRCNAT + 9),
+        "Gives the packets that an exit node forwards the source address of its own route, which masquerading would ignore.";
     MASQUERADE: Inet TABLE "out_of_overlay", nat(Postrouting, SRCNAT + 10),
         "Masquerades packets to other networks. It follows the operator's own rules, so these take precedence.";
     DNS_ANSWERS: Inet POLICY_TABLE "dns_answers", filter(Postrouting, 300),
@@ -242,6 +245,8 @@ pub struct RuleGroup {
     pub mark: MarkBits,
     /// The numbers of its tables.
     pub tables: Range<u32>,
+    /// The numbers of further tables, which exist only while a pod of the node needs them.
+    pub pod_tables: Range<u32>,
     /// By how much its priority is lower than that of the first rule of another program, or of the main table. No fixed
     /// priority would stay first, because the kernel puts a new rule without a priority before all others.
     pub lead: u32,
@@ -254,6 +259,7 @@ pub const POLICY_RULES: RuleGroup = RuleGroup {
     name: "network policies",
     mark: POLICY_MARK,
     tables: 8830..8832,
+    pod_tables: 0..0,
     lead: 3,
     reason: "Discard packets from and to the pods that a policy selects, unless they have the mark or come from the node. \
              They come first, because every later rule can let a packet pass.",
@@ -263,16 +269,19 @@ pub const CLOSED_NODE_RULES: RuleGroup = RuleGroup {
     name: "a closed node",
     mark: CLOSED_NODE_MARK,
     tables: 8832..8833,
+    pod_tables: 0..0,
     lead: 2,
     reason: "On a closed node, discard packets from other networks to the pod CIDR, unless they have the mark.",
 };
-/// The rules for routes through other nodes. Each value of the mark has a table.
+/// The rules for routes through other nodes. Each value of the mark has a table, and so has each set of routes that a
+/// namespace can have.
 pub const EXIT_RULES: RuleGroup = RuleGroup {
     name: "exit nodes",
     mark: ROUTE_MARK,
     tables: 8700..8828,
+    pod_tables: 87_000..89_100,
     lead: 1,
-    reason: "Lead marked packets to their exit node, and discard those of pods that have no mark. \
+    reason: "Lead marked packets to their exit node, and discard unmarked ones from a pod to the destinations of its routes. \
              They precede other programs' rules, so that no VPN takes routed packets.",
 };
 /// All groups, in the order in which a packet meets them.

@@ -1,14 +1,23 @@
-//! Chooses the exit node of each route from the replies to probes. Each node chooses for itself.
+//! Chooses the exit node of each route from the exit nodes' listings and their replies to probes. Each node chooses
+//! for itself, and for each family.
 //!
-//! A node probes all exit nodes once per *round*. It keeps an exit node while that works, because a change breaks
-//! open connections. Time is counted in rounds, so a node that was paused does not blame its exit nodes.
+//! A node keeps an exit node while that works, because a change breaks open connections. Time is counted in *rounds*,
+//! so a node that was paused does not blame its exit nodes.
+//!
+//! A destination with traffic has all its exit nodes probed in each round. An idle one has that only until their state
+//! is certain. After that, a working exit node is probed when there is a reason to [retest](Failover::retest) it, and a
+//! failed one at growing intervals.
 
-use std::collections::BTreeMap;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use weave_proto::PeerName;
 use weave_proto::local::status::ExitState;
+use weave_proto::peer::exits::ExitListing;
 use weave_proto::routes::{Destination, Route};
+use weave_proto::{Cidr, PeerName};
 
 use crate::list::RouteList;
 
@@ -24,6 +33,11 @@ const RECENT_ROUNDS: u8 = 2;
 /// The confirmations that an exit node needs to replace a preferred one. After an outage of this node, they give the
 /// preferred one the time to reply, too.
 const TAKEOVER_CONFIRMATIONS: u8 = 4;
+/// A destination has traffic for so many rounds after its last packet. A client that only receives falls silent when
+/// its exit node fails, so this must exceed [`DOWN_ROUNDS`].
+const TRAFFIC_ROUNDS: u8 = 20;
+/// Limits the doubling of the rounds between two probes of a failed exit node: one hour.
+const MAX_RETRY_ROUNDS: u32 = 7200;
 
 /// Asks an exit node whether it forwards to a destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,6 +49,23 @@ pub struct Probe {
 
 /// The last exit node of each route, for the next start of the agent.
 pub type Choices = BTreeMap<String, PeerName>;
+
+/// What the mesh knows of an exit node.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ExitInfo {
+    /// Empty if none has arrived.
+    pub listing: ExitListing,
+    /// Whether links lead to its agent, which would report a change.
+    pub is_present: bool,
+}
+
+/// How much of a destination an exit node reaches, by its own listing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Reach {
+    Nothing,
+    Part,
+    All,
+}
 
 #[derive(Debug, Clone, Copy)]
 struct Health {
@@ -82,19 +113,56 @@ impl Health {
             self.state = if is_refusing { ExitState::NotServing } else { ExitState::Unreachable };
         }
     }
+
+    /// Returns whether the exit node may be used. A new one may, before its first reply.
+    const fn works(&self) -> bool {
+        matches!(self.state, ExitState::Ready | ExitState::Unknown)
+    }
+
+    /// Returns whether the state needs further rounds to be certain.
+    const fn is_uncertain(&self) -> bool {
+        self.works() && (self.rounds_since_confirmation > 0 || self.confirmations < TAKEOVER_CONFIRMATIONS)
+    }
+}
+
+/// A probe's results, and when it is repeated without traffic.
+#[derive(Debug, Clone, Copy)]
+struct ProbeState {
+    health: Health,
+    is_requested: bool,
+    /// The rounds for which the exit node has been failed or absent. It is probed when they are a power of two.
+    failed_rounds: u32,
+}
+
+impl ProbeState {
+    const NEW: Self = Self { health: Health::NEW, is_requested: false, failed_rounds: 0 };
+
+    const fn is_unsettled(&self) -> bool {
+        self.is_requested || self.health.is_uncertain()
+    }
+
+    const fn is_retry_due(&self) -> bool {
+        match self.failed_rounds {
+            rounds @ ..MAX_RETRY_ROUNDS => rounds.is_power_of_two(),
+            rounds => rounds.is_multiple_of(MAX_RETRY_ROUNDS),
+        }
+    }
 }
 
 /// The health of all exit nodes, and the choice for each route.
 #[derive(Debug, Default)]
 pub struct Failover {
-    health: BTreeMap<Probe, Health>,
+    probes: BTreeMap<Probe, ProbeState>,
+    exits: BTreeMap<PeerName, ExitInfo>,
+    /// The rounds for which a destination still counts as having traffic.
+    traffic: BTreeMap<Destination, u8>,
     choices: Choices,
 }
 
 impl Failover {
     /// Continues with the choices of an earlier run.
-    pub const fn new(choices: Choices) -> Self {
-        Self { health: BTreeMap::new(), choices }
+    pub fn new(choices: Choices) -> Self {
+        Self { choices, ..Self::default() }
     }
 
     /// Returns the choices, which the next run should get.
@@ -104,51 +172,147 @@ impl Failover {
 
     /// Starts to follow the exit nodes of these routes, and forgets all others. Returns the new probes.
     pub fn set_routes(&mut self, routes: &RouteList) -> Vec<Probe> {
-        let earlier = std::mem::take(&mut self.health);
+        let earlier = std::mem::take(&mut self.probes);
         for probe in routes.iter().flat_map(probes) {
-            self.health.insert(probe, earlier.get(&probe).copied().unwrap_or(Health::NEW));
+            self.probes.insert(probe, earlier.get(&probe).copied().unwrap_or(ProbeState::NEW));
         }
-        let keys: Vec<_> = routes.iter().map(choice_key).collect();
+        self.exits.retain(|&exit, _| routes.through(exit).next().is_some());
+        let keys = routes
+            .iter()
+            .flat_map(|route| [Cidr::ALL_IPV4, Cidr::ALL_IPV6].map(|all| choice_key(route, all)));
+        let keys: BTreeSet<_> = keys.collect();
         self.choices.retain(|key, _| keys.contains(key));
-        self.health.keys().copied().filter(|probe| !earlier.contains_key(probe)).collect()
+        self.probes.keys().copied().filter(|probe| !earlier.contains_key(probe)).collect()
+    }
+
+    /// Notes news about an exit node, and retests it.
+    pub fn set_exit(&mut self, exit: PeerName, info: ExitInfo) {
+        self.exits.insert(exit, info);
+        self.retest(Some(exit));
+    }
+
+    /// Probes an exit node in the next round, or with `None` all of them.
+    pub fn retest(&mut self, exit: Option<PeerName>) {
+        for (_, state) in
+            self.probes.iter_mut().filter(|(probe, _)| exit.is_none_or(|exit| probe.exit == exit))
+        {
+            *state = ProbeState { is_requested: true, failed_rounds: 0, ..*state };
+        }
+    }
+
+    /// Returns whether the state of each exit node is certain.
+    pub fn is_settled(&self) -> bool {
+        !self.probes.values().any(ProbeState::is_unsettled)
+    }
+
+    /// Notes that a container has sent packets to a destination.
+    pub fn handle_traffic(&mut self, to: Destination) {
+        self.traffic.insert(to, TRAFFIC_ROUNDS);
     }
 
     /// Starts a round, and returns the probes to send.
     pub fn start_round(&mut self) -> Vec<Probe> {
-        self.health.values_mut().for_each(Health::on_round);
-        self.health.keys().copied().collect()
+        // An exit node is compared with the others of its destination, so all need replies of the same age.
+        let unsettled =
+            self.probes.iter().filter(|(_, state)| state.is_unsettled()).map(|(probe, _)| probe.to);
+        let busy: BTreeSet<_> = unsettled.chain(self.traffic.keys().copied()).collect();
+        self.traffic.retain(|_, rounds| {
+            *rounds -= 1;
+            *rounds > 0
+        });
+
+        let mut due = Vec::new();
+        for (&probe, state) in &mut self.probes {
+            let is_present = self.exits.get(&probe.exit).is_some_and(|info| info.is_present);
+            state.failed_rounds =
+                if state.health.works() && is_present { 0 } else { state.failed_rounds.wrapping_add(1) };
+            state.is_requested = false;
+            if busy.contains(&probe.to) || state.is_retry_due() {
+                state.health.on_round();
+                due.push(probe);
+            }
+        }
+        due
     }
 
-    /// Notes the reply to a probe.
-    pub fn handle_reply(&mut self, probe: Probe, is_served: bool) {
-        if let Some(health) = self.health.get_mut(&probe) {
-            health.on_reply(is_served);
+    /// Notes the reply to a probe. Returns whether it may change a state or a choice.
+    pub fn handle_reply(&mut self, probe: Probe, is_served: bool) -> bool {
+        let Some(ProbeState { health, .. }) = self.probes.get_mut(&probe) else { return false };
+        let before = health.state;
+        health.on_reply(is_served);
+        health.state != before || health.confirmations == TAKEOVER_CONFIRMATIONS
+    }
+
+    /// Returns the state of an exit node for a destination. One that misses probes stays in use for a while, but does
+    /// not count as ready.
+    pub fn state(&self, probe: Probe) -> ExitState {
+        let report = self.listing(probe.exit).and_then(|listing| listing.report(probe.to));
+        let health = self.health(probe);
+        match (health.state, report) {
+            (ExitState::Unreachable, _) => ExitState::Unreachable,
+            (_, Some(report)) if report.uplinks.is_empty() => ExitState::NotServing,
+            (ExitState::Ready, _) if health.rounds_since_confirmation > RECENT_ROUNDS => ExitState::Unknown,
+            (ExitState::Ready, Some(report)) if !report.lost.is_empty() => ExitState::Partial,
+            (state, _) => state,
         }
     }
 
-    /// Returns the state of an exit node for a destination.
-    pub fn state(&self, probe: Probe) -> ExitState {
-        self.health.get(&probe).map_or(ExitState::Unknown, |health| health.state)
+    /// Returns the listing of an exit node.
+    pub fn listing(&self, exit: PeerName) -> Option<&ExitListing> {
+        self.exits.get(&exit).map(|info| &info.listing)
     }
 
-    /// Returns the exit node for a route. `None` if none works.
+    /// Returns the exit node for a route's packets to the addresses `family`, which is `0.0.0.0/0` or `::/0`. `None` if
+    /// none works.
     ///
     /// The preferred exit node is the last choice, or else the first one. It is used before its first reply, so a
-    /// restart of this agent changes nothing.
-    pub fn choose(&mut self, route: &Route) -> Option<PeerName> {
-        let key = choice_key(route);
-        let last = probes(route).find(|probe| self.choices.get(&key) == Some(&probe.exit));
-        let preferred = last.or_else(|| probes(route).next())?;
-        let has_recovered = |probe: &Probe| {
-            self.health.get(probe).is_some_and(|health| health.confirmations >= TAKEOVER_CONFIRMATIONS)
+    /// restart of this agent changes nothing. It gives way to one that reaches more of the destination.
+    pub fn choose(&mut self, route: &Route, family: Cidr) -> Option<PeerName> {
+        let key = choice_key(route, family);
+        let last = self.choices.get(&key).or_else(|| self.choices.get(&choice_key(route, Cidr::ALL_IPV4)));
+        let preferred =
+            probes(route).find(|probe| Some(&probe.exit) == last).or_else(|| probes(route).next())?;
+        let own_reach = self.reach(preferred, family);
+
+        let can_take_over = |probe: &Probe| {
+            let health = self.health(*probe);
+            health.confirmations >= TAKEOVER_CONFIRMATIONS
+                || (health.state == ExitState::Ready && self.reach(*probe, family) > own_reach)
         };
-        let chosen = if matches!(self.state(preferred), ExitState::Ready | ExitState::Unknown) {
-            preferred
+        let candidates = self
+            .health(preferred)
+            .works()
+            .then_some(preferred)
+            .into_iter()
+            .chain(probes(route).filter(can_take_over));
+        let reaching = candidates
+            .map(|probe| (self.reach(probe, family), probe.exit))
+            .filter(|(reach, _)| *reach > Reach::Nothing);
+        let (_, chosen) = reaching.min_by_key(|&(reach, _)| std::cmp::Reverse(reach))?;
+        self.choices.insert(key, chosen);
+        Some(chosen)
+    }
+
+    fn health(&self, probe: Probe) -> Health {
+        self.probes.get(&probe).map_or(Health::NEW, |state| state.health)
+    }
+
+    /// Without a report, only the probes decide.
+    fn reach(&self, probe: Probe, family: Cidr) -> Reach {
+        let Some(report) = self.listing(probe.exit).and_then(|listing| listing.report(probe.to)) else {
+            return Reach::All;
+        };
+        let is_served = match probe.to {
+            Destination::Default => report.uplinks.iter().any(|uplink| uplink.network == family),
+            Destination::Network(_) => !report.uplinks.is_empty(),
+        };
+        if !is_served {
+            Reach::Nothing
+        } else if report.lost.iter().any(|lost| family.includes(*lost)) {
+            Reach::Part
         } else {
-            probes(route).find(has_recovered)?
-        };
-        self.choices.insert(key, chosen.exit);
-        Some(chosen.exit)
+            Reach::All
+        }
     }
 }
 
@@ -157,124 +321,8 @@ fn probes(route: &Route) -> impl Iterator<Item = Probe> {
 }
 
 /// The key includes the exit nodes, so that a new order of them takes effect.
-fn choice_key(route: &Route) -> String {
+fn choice_key(route: &Route, family: Cidr) -> String {
     let exits: Vec<_> = route.via.iter().map(|exit| exit.node.as_str()).collect();
-    format!("{route} via {}", exits.join(","))
-}
-
-#[cfg(test)]
-mod tests {
-    use proptest::prelude::*;
-    use weave_proto::routes::ExitNode;
-
-    use super::*;
-
-    /// What each of three exit nodes replies. `None` is silence.
-    type Replies = [Option<bool>; 3];
-    const ALL_WORK: Replies = [Some(true); 3];
-
-    fn peer(number: usize) -> PeerName {
-        PeerName::from_bits([2, 0, 0, 0, 0, number as u8])
-    }
-
-    struct Node {
-        failover: Failover,
-        routes: RouteList,
-    }
-
-    impl Node {
-        fn new(order: [usize; 3], choices: Choices) -> Self {
-            let via = order.map(|number| ExitNode { node: number.to_string(), peer: Some(peer(number)) });
-            let route =
-                Route { to: Destination::Default, via: via.into(), from: Vec::new(), except: Vec::new() };
-            let routes = RouteList::new(vec![route]).unwrap();
-            let mut failover = Failover::new(choices);
-            failover.set_routes(&routes);
-            Self { failover, routes }
-        }
-
-        /// Returns a node after any history, and after all exit nodes have worked for a while.
-        fn settled(history: &[(Replies, usize)]) -> Self {
-            let mut node = Self::new([0, 1, 2], Choices::new());
-            for &(replies, rounds) in history.iter().chain(&[(ALL_WORK, 5)]) {
-                node.run(replies, rounds);
-            }
-            node
-        }
-
-        fn active(&mut self) -> Option<usize> {
-            self.failover.choose(&self.routes[0]).map(|exit| exit.mac()[5].into())
-        }
-
-        /// Runs rounds in which the least preferred exit node replies first.
-        fn run(&mut self, replies: Replies, rounds: usize) -> Option<usize> {
-            for _ in 0..rounds {
-                for probe in self.failover.start_round().into_iter().rev() {
-                    self.active();
-                    if let Some(is_served) = replies[usize::from(probe.exit.mac()[5])] {
-                        self.failover.handle_reply(probe, is_served);
-                    }
-                }
-            }
-            self.active()
-        }
-    }
-
-    fn history() -> impl Strategy<Value = Vec<(Replies, usize)>> {
-        prop::collection::vec((any::<Replies>(), 1..15_usize), 0..8)
-    }
-
-    fn except(exit: usize, reply: Option<bool>) -> Replies {
-        let mut replies = ALL_WORK;
-        replies[exit] = reply;
-        replies
-    }
-
-    fn rounds_in(milliseconds: u128) -> usize {
-        (milliseconds / ROUND_INTERVAL.as_millis()) as usize
-    }
-
-    proptest! {
-        #[test]
-        fn failed_exit_is_replaced_in_time_and_for_good(history in history(), refuses: bool) {
-            let mut node = Node::settled(&history);
-            let failed = node.active().unwrap();
-            let next = node.run(except(failed, refuses.then_some(false)), rounds_in(4500));
-            prop_assert_eq!(next, Some(usize::from(failed == 0)));
-            prop_assert_eq!(node.run(ALL_WORK, 20), next);
-        }
-
-        #[test]
-        fn short_silence_of_an_exit_changes_nothing(history in history(), rounds in 0..=rounds_in(3500)) {
-            let mut node = Node::settled(&history);
-            let active = node.active();
-            prop_assert_eq!(node.run(except(active.unwrap(), None), rounds), active);
-            prop_assert_eq!(node.run(ALL_WORK, 1), active);
-        }
-
-        #[test]
-        fn own_outage_or_restart_keeps_the_exit(history in history(), rounds in 0..30_usize, restarts: bool) {
-            let mut node = Node::settled(&history);
-            let active = node.active();
-            if restarts {
-                node = Node::new([0, 1, 2], node.failover.choices().clone());
-                prop_assert_eq!(node.active(), active);
-            }
-            node.run([None; 3], rounds);
-            prop_assert_eq!(node.run(ALL_WORK, 5), active);
-        }
-
-        #[test]
-        fn lasting_state_yields_a_working_exit_or_none(history in history(), replies: Replies) {
-            let active = Node::settled(&history).run(replies, rounds_in(4500));
-            prop_assert_eq!(active.is_some(), replies.contains(&Some(true)));
-            prop_assert!(active.is_none_or(|exit| replies[exit] == Some(true)));
-        }
-    }
-
-    #[test]
-    fn new_order_of_exits_takes_effect_at_once() {
-        let node = Node::settled(&[]);
-        assert_eq!(Node::new([2, 0, 1], node.failover.choices().clone()).active(), Some(2));
-    }
+    let suffix = if route.to == Destination::Default && family == Cidr::ALL_IPV6 { " for IPv6" } else { "" };
+    format!("{route} via {}{suffix}", exits.join(","))
 }

@@ -21,6 +21,32 @@ pub enum NextHop {
     Refused,
 }
 
+/// The next hops of a route. They differ if an exit node of a default route lacks a family.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[expect(missing_docs, reason = "the names explain the fields")]
+pub struct NextHops {
+    pub ipv4: NextHop,
+    pub ipv6: NextHop,
+}
+
+impl NextHops {
+    /// Returns the next hop for the family of an address.
+    pub const fn to(self, address: IpAddr) -> NextHop {
+        if address.is_ipv4() { self.ipv4 } else { self.ipv6 }
+    }
+
+    /// Returns whether this node is the exit node for both families.
+    pub fn are_local(self) -> bool {
+        self == NextHop::Local.into()
+    }
+}
+
+impl From<NextHop> for NextHops {
+    fn from(hop: NextHop) -> Self {
+        Self { ipv4: hop, ipv6: hop }
+    }
+}
+
 /// The routes that apply to a pod: one bit for each position in the [`RouteList`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Selection(u64);
@@ -39,6 +65,11 @@ impl Selection {
         self.0 >> position & 1 == 1
     }
 
+    /// Returns whether no route applies.
+    pub const fn is_empty(self) -> bool {
+        self.0 == 0
+    }
+
     /// Returns a number that no other selection has.
     pub const fn id(self) -> u64 {
         self.0
@@ -51,7 +82,7 @@ pub struct Forwarding {
     /// The routes of the mesh.
     pub routes: RouteList,
     /// One entry per route.
-    pub hops: Vec<NextHop>,
+    pub hops: Vec<NextHops>,
     /// The routes of each local pod, by each of its addresses. `None` while its namespace is unknown.
     pub pods: BTreeMap<IpAddr, Option<Selection>>,
     /// The addresses of all pods in the mesh.
@@ -59,9 +90,13 @@ pub struct Forwarding {
 }
 
 impl Forwarding {
-    /// Returns each route with its position and its next hop, the longest prefix first.
-    pub fn entries(&self) -> impl Iterator<Item = (usize, &Route, NextHop)> {
-        self.routes.iter().zip(&self.hops).enumerate().map(|(position, (route, &hop))| (position, route, hop))
+    /// Returns each route with its position and its next hops, the longest prefix first.
+    pub fn entries(&self) -> impl Iterator<Item = (usize, &Route, NextHops)> {
+        self.routes
+            .iter()
+            .zip(&self.hops)
+            .enumerate()
+            .map(|(position, (route, &hops))| (position, route, hops))
     }
 
     /// Returns the route of a packet from a local pod, and its next hop. A pod whose namespace is unknown is
@@ -71,11 +106,11 @@ impl Forwarding {
         if self.is_pod(destination) {
             return None;
         }
-        let (_, route, hop) = self.entries().find(|&(position, route, _)| {
+        let (_, route, hops) = self.entries().find(|&(position, route, _)| {
             selection.is_none_or(|selection| selection.contains(position)) && covers(route, destination)
         })?;
         let is_certain = selection.is_some() || route.from.is_empty();
-        Some((route, if is_certain { hop } else { NextHop::Refused }))
+        Some((route, if is_certain { hops.to(destination) } else { NextHop::Refused }))
     }
 
     /// Returns whether `peer` may send a packet from `source`, because it can be the reply to a routed connection.
@@ -95,7 +130,32 @@ impl Forwarding {
         named.chain([None]).map(|namespace| Selection::new(&self.routes, namespace)).collect()
     }
 
-    fn is_pod(&self, address: IpAddr) -> bool {
+    /// Returns the networks to which a pod's routes lead, with their exceptions, in the families that pods have. Each
+    /// packet to them must get a mark. With `None`, returns those of all routes.
+    pub fn destinations(&self, selection: Option<Selection>) -> BTreeSet<Cidr> {
+        let selected =
+            self.entries().filter(|&(position, ..)| selection.is_none_or(|it| it.contains(position)));
+        let mut all = BTreeSet::new();
+        for (_, route, _) in selected {
+            let families = [Cidr::ALL_IPV4, Cidr::ALL_IPV6].into_iter();
+            let families = families.filter(|family| self.pod_cidrs.iter().any(|pods| family.includes(*pods)));
+            all.extend(families.filter_map(|family| match route.to.network() {
+                Some(network) => family.includes(network).then_some(network),
+                None => Some(family),
+            }));
+        }
+        // In this order, a network precedes those inside it.
+        let mut outermost = BTreeSet::new();
+        for network in all {
+            if outermost.last().is_none_or(|last: &Cidr| !last.includes(network)) {
+                outermost.insert(network);
+            }
+        }
+        outermost
+    }
+
+    /// Returns whether an address is in a pod CIDR.
+    pub fn is_pod(&self, address: IpAddr) -> bool {
         self.pod_cidrs.iter().any(|cidr| cidr.contains(address))
     }
 }
@@ -124,7 +184,7 @@ mod tests {
             routes = routes.with(route).unwrap_or(routes);
         }
         Forwarding {
-            hops: routes.iter().map(|route| NextHop::Exit(route.via[0].peer.unwrap())).collect(),
+            hops: routes.iter().map(|route| NextHop::Exit(route.via[0].peer.unwrap()).into()).collect(),
             pods: [(POD, namespace.map(|name| Selection::new(&routes, Some(name))))].into(),
             pod_cidrs: vec!["10.32.0.0/12".parse().unwrap()],
             routes,
@@ -147,6 +207,8 @@ mod tests {
                 let found = known.lookup(POD, destination);
                 prop_assert_eq!(found.map(|(route, _)| route), known.routes.route_for(namespace, destination));
                 prop_assert!(unknown == Some(NextHop::Refused) || unknown == found.map(|(_, hop)| hop));
+                let is_marked = known.destinations(known.pods[&POD]).iter().any(|to| to.contains(destination));
+                prop_assert_eq!(is_marked, found.is_some());
                 prop_assert!(known.selections().contains(&known.pods[&POD].unwrap()));
             }
         }

@@ -81,15 +81,15 @@ impl RouteList {
         Self(routes.into())
     }
 
-    /// Checks the routes against the addresses of pods.
+    /// Checks the routes against the addresses of pods. A route to a wider network leaves these out.
     ///
     /// # Errors
-    /// Returns an error if the network of a route overlaps with one of the `pod_cidrs`.
+    /// Returns an error if the network of a route is a part of one of the `pod_cidrs`.
     pub fn check_pod_cidrs(&self, pod_cidrs: impl IntoIterator<Item = Cidr>) -> Result<(), RouteError> {
         for pod_cidr in pod_cidrs {
             for route in self.iter() {
                 if let Destination::Network(network) = route.to
-                    && network.overlaps(pod_cidr)
+                    && pod_cidr.includes(network)
                 {
                     return Err(RouteError::PodCidr { network, pod_cidr });
                 }

@@ -71,7 +71,8 @@ fn invalid_and_ambiguous_routes_are_explained() {
         assert!(error.contains(reason), "{routes:?}: {error}");
     }
     assert!(list(&["192.168.7.0/24 a blog", "192.168.7.0/24 b shop"]).is_ok());
-    for network in ["10.0.0.0/8 hub", "10.33.0.0/24 hub"] {
+    assert_eq!(list(&["10.0.0.0/8 hub"]).unwrap().check_pod_cidrs([Cidr::DEFAULT_POD_CIDR]), Ok(()));
+    for network in ["10.32.0.0/12 hub", "10.33.0.0/24 hub"] {
         let error = list(&[network]).unwrap().check_pod_cidrs([Cidr::DEFAULT_POD_CIDR]);
         assert!(matches!(error, Err(RouteError::PodCidr { .. })), "{network}");
     }

@@ -78,7 +78,7 @@ fn check_routes(lab: &Lab, cluster: &Cluster) -> Result<()> {
     wait_source(&api, "edge-2")?;
 
     // A mistake changes nothing.
-    kubectl.apply(&config_map.replace("to: default", "to: 10.0.0.0/8"))?;
+    kubectl.apply(&config_map.replace("to: default", "to: 10.33.0.0/16"))?;
     eventually("the status explains the mistake", || {
         let status = cluster.weave("node1", &["status"])?;
         ensure!(status.contains("keeps its earlier routes") && status.contains("pod CIDR"), "{status}");

@@ -1,8 +1,10 @@
 //! Routes through other nodes: the way of a pod's packets, failover, and the ways that they must never take.
 
+mod bystanders;
 mod chaos;
 mod failover;
 mod leaks;
+mod uplinks;
 
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;

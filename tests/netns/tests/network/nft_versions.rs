@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
+use weave_netns::exits::{LAN, Lan};
 use weave_netns::ns::Netns;
 use weave_netns::settings::Settings;
 use weave_netns::{AgentOptions, Lab, command, eventually, probe, run_in_lab};
@@ -91,6 +92,10 @@ fn all_nft_versions_can_list_and_load_the_table_of_routes() {
         let _pod = a.pod_in("billing")?;
         a.route("add default --via hub,a --from billing --except 192.168.1.0/24")?;
         a.route("add 2001:db8:7::/48 --via hub")?;
+        // An exit node has further rules for a LAN, and for the source address of its routes.
+        let _lan = Lan::behind(&a)?;
+        a.route(&format!("add {LAN} --via a"))?;
+        a.wait_route(LAN, Some("a"), &["ready"])?;
         a.wait_route("default", Some("hub"), &["ready", "ready"])?;
         let (node, empty) = (a.ns()?, hub.bare_pod("empty")?);
         for suite in SUITES {

@@ -164,7 +164,7 @@ fn refused_and_repeated_commands_change_nothing() {
         let before = settings()?;
         ensure!(run_json(&admin, add)?["changed"] == false);
         for (line, reason) in [
-            ("route add 10.0.0.0/8 --via hub", "overlaps with the pod CIDR 10.32.0.0/12"),
+            ("route add 10.33.0.0/16 --via hub", "overlaps with the pod CIDR 10.32.0.0/12"),
             ("route add default --via admin", "would both apply to the namespace my-shop"),
             ("route add 192.168.7.0/24 --via hbu", "hbu"),
             ("route add 192.168.7.1/24 --via hub", "did you mean 192.168.7.0/24"),
@@ -196,21 +196,21 @@ fn refused_and_repeated_commands_change_nothing() {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn ipv6_pod_cidr_and_routes_cannot_overlap_in_either_order() {
+fn route_cannot_get_into_the_ipv6_pod_cidr_in_either_order() {
     run_in_lab(|lab| {
         let [admin, _hub] = lab.locked_mesh(["admin", "hub"], &[])?;
-        let add = words("route add fd00::/8 --via hub");
+        let add = words("route add fd00:6::a21:0/112 --via hub");
         admin.weave(&add)?;
         let settings = || Ok::<_, anyhow::Error>(admin.status(&[])?["membership"]["settings"].take());
         let before = settings()?;
-        for line in ["set ipv6-prefix=auto", "set ipv6-prefix=fd00:6::/64"] {
-            admin.ensure_fails(&words(line), "would overlap with the route to fd00::/8")?;
-        }
+        let set = words("set ipv6-prefix=fd00:6::/64");
+        admin.ensure_fails(&set, "would overlap with the route to fd00:6::a21:0/112")?;
         ensure!(settings()? == before, "the settings have changed");
 
-        admin.weave(&words("route remove fd00::/8"))?;
-        admin.weave(&words("route add 2001:db8:7::/64 --via hub"))?;
-        admin.weave(&words("set ipv6-prefix=auto"))?;
+        // A wider route leaves the pod CIDR out.
+        admin.weave(&words("route remove fd00:6::a21:0/112"))?;
+        admin.weave(&words("route add fd00::/8 --via hub"))?;
+        admin.weave(&set)?;
         admin.ensure_fails(&add, "overlaps with the pod CIDR fd")
     });
 }
@@ -425,22 +425,42 @@ fn routes_of_a_cluster_apply_after_a_reboot_without_its_api_server() {
 #[test]
 #[ignore = "needs root: make test"]
 fn starting_agent_of_a_cluster_refuses_a_route_into_the_ipv6_pod_cidr() {
-    for prefix in ["fd00:6::/64", "auto"] {
-        run_in_lab(|lab| {
-            let server = ApiServer::start(lab)?;
-            let data = json!({"routes.yaml": "- {to: 'fd00::/8', via: [node]}"});
-            server.put("configmaps", json!({"metadata": {"name": "weave-net-routes"}, "data": data}));
-            let node = lab.host("node")?;
-            let mut flags = server.add_node(&node)?;
-            flags.push(format!("--ipv6-prefix={prefix}"));
+    run_in_lab(|lab| {
+        let server = ApiServer::start(lab)?;
+        let data = json!({"routes.yaml": "- {to: 'fd00:6::a21:0/112', via: [node]}"});
+        server.put("configmaps", json!({"metadata": {"name": "weave-net-routes"}, "data": data}));
+        let node = lab.host("node")?;
+        let mut flags = server.add_node(&node)?;
+        flags.push("--ipv6-prefix=fd00:6::/64".to_owned());
 
-            node.launch(
-                &AgentOptions { flags, ..AgentOptions::default() }.secret("Vn3pQe8sXk1dWz6tRb9mYf2hLc7gJa4u"),
-            )?;
-            node.wait_not_ready("overlaps")?;
-            node.stop_agent()?;
-            node.relaunch()?;
-            node.wait_not_ready("overlaps")
-        });
-    }
+        node.launch(
+            &AgentOptions { flags, ..AgentOptions::default() }.secret("Vn3pQe8sXk1dWz6tRb9mYf2hLc7gJa4u"),
+        )?;
+        node.wait_not_ready("overlaps")?;
+        node.stop_agent()?;
+        node.relaunch()?;
+        node.wait_not_ready("overlaps")
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn starting_agent_of_a_cluster_knows_its_automatic_ipv6_pod_cidr() {
+    run_in_lab(|lab| {
+        let server = ApiServer::start(lab)?;
+        let node = lab.host("node")?;
+        let mut flags = server.add_node(&node)?;
+        flags.push("--ipv6-prefix=auto".to_owned());
+        node.launch(
+            &AgentOptions { flags, ..AgentOptions::default() }.secret("Vn3pQe8sXk1dWz6tRb9mYf2hLc7gJa4u"),
+        )?;
+        node.wait_ready()?;
+        let pod = node.pod("web")?.ipv6_service()?.ip();
+        node.stop_agent()?;
+
+        let data = json!({"routes.yaml": format!("- {{to: '{pod}', via: [node]}}")});
+        server.put("configmaps", json!({"metadata": {"name": "weave-net-routes"}, "data": data}));
+        node.relaunch()?;
+        wait_output(&node, "status", "overlaps with the pod CIDR")
+    });
 }

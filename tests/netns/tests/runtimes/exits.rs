@@ -96,6 +96,17 @@ fn docker_container_never_goes_around_its_route() {
             ensure!(problems.contains("leads proxy around"), "{problems}");
             Ok(())
         })?;
+        // The route works for all other containers.
+        let metrics = a.ns()?.run("curl -sS --noproxy * http://127.0.0.1:6782/metrics")?;
+        ensure!(
+            metrics.contains(&format!(r#"weave_route_up{{destination="{LAN}",from="all"}} 1"#)),
+            "{metrics}"
+        );
+        let checked = a.try_weave(&["check"])?.output();
+        ensure!(
+            checked.contains(&format!("{LAN} works as far as")) && checked.contains("leads proxy around"),
+            "{checked}"
+        );
         ensure_source(&worker, PARTNER, hub.address())
     });
 }

@@ -1,18 +1,20 @@
 //! Judges the routes through other nodes as far as their exit nodes. No test packet goes further.
 //!
-//! A route works from a node if that node has chosen an exit node, which reports that it serves the route, and
-//! if the path to that exit node has passed its test.
+//! A route works from a node if that node has chosen an exit node, which has just confirmed that it serves the route,
+//! and if the path to that exit node has passed its test.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-use weave_proto::PeerName;
 use weave_proto::local::status::{RouteStatus, Severity};
 use weave_proto::peer::check::PathProblem;
-use weave_status::routes::{failures, is_confirmed, remedy};
+use weave_proto::peer::exits::Uplink;
+use weave_proto::text::abridged;
+use weave_proto::{Cidr, PeerName};
+use weave_status::routes::{Family, failures, families, is_confirmed, lost_family, remedy};
 
 use super::advice::problem_name;
-use super::{Line, MAX_LINES, Summary};
+use super::{Line, MAX_LINES, MAX_NAMES, Summary};
 
 /// What is wrong with a route. Nodes with equal faults share a row.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -39,21 +41,23 @@ impl Summary {
         lines.collect()
     }
 
-    /// Says for each route which exit nodes it has reached, and from how many nodes.
+    /// Says for each route which exit nodes it has reached, from how many nodes, and where it leaves them.
     pub(super) fn write_working_routes(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut working: BTreeMap<(String, &str), usize> = BTreeMap::new();
+        let mut working: BTreeMap<(String, String), usize> = BTreeMap::new();
         for (peer, state) in self.route_states() {
-            let has_error =
-                self.route_faults(peer, state).iter().any(|fault| fault.severity == Severity::Error);
-            if let Some(exit) = state.active.as_ref().filter(|_| !has_error) {
-                *working.entry((state.route.to_string(), &exit.node)).or_default() += 1;
+            if self.route_faults(peer, state).iter().all(|fault| fault.severity != Severity::Error) {
+                for sentences in describe_working(state) {
+                    *working.entry(sentences).or_default() += 1;
+                }
             }
         }
-        for ((route, exit), count) in working {
+        for ((result, uplinks), count) in working {
             let nodes = if count == 1 { "node" } else { "nodes" };
-            let text =
-                format!("The route to {route} works as far as its exit node {exit}, from {count} {nodes}.");
-            writeln!(f, "{}", weave_status::render::clean(&text))?;
+            writeln!(
+                f,
+                "{}",
+                weave_status::render::clean(&format!("{result}, from {count} {nodes}.{uplinks}"))
+            )?;
         }
         Ok(())
     }
@@ -72,22 +76,27 @@ impl Summary {
         let broken = |reason: &str, help| fault(Severity::Error, "a route does not work", reason, help);
 
         let mut faults = Vec::new();
-        faults.extend(state.problems.iter().map(|text| broken(text, "see `weave status` there".to_owned())));
+        faults.extend(state.errors.iter().map(|text| broken(text, "see `weave status` there".to_owned())));
         let failures = failures(state);
         let help = remedy(state, self.is_locked);
-        let Some(exit) = state.active.as_ref().filter(|_| is_confirmed(state)) else {
+        if !is_confirmed(state) {
             faults.push(broken(
                 if failures.is_empty() { "no exit node has answered yet" } else { &failures },
                 help,
             ));
             return faults;
-        };
-        if !failures.is_empty() {
+        }
+        if let Some(family) = lost_family(state) {
+            faults.push(broken(&format!("for {family}, {failures}"), help));
+        } else if !failures.is_empty() {
             faults.push(fault(Severity::Warning, "a route has lost an exit node", &failures, help));
         }
-        if let Some(problem) = exit.peer.and_then(|exit| self.failure_between(peer, exit)) {
-            let reason = format!("on the path to {}, {}", exit.node, problem_name(problem));
-            faults.push(broken(&reason, "see the row about that path".to_owned()));
+        for exit in state.active.iter().chain(families(state).into_iter().filter_map(|family| family.active))
+        {
+            if let Some(problem) = exit.peer.and_then(|exit| self.failure_between(peer, exit)) {
+                let reason = format!("on the path to {}, {}", exit.node, problem_name(problem));
+                faults.push(broken(&reason, "see the row about that path".to_owned()));
+            }
         }
         faults
     }
@@ -101,4 +110,40 @@ impl Summary {
             matches!(problem, PathProblem::NoReply | PathProblem::LargePacketsLost | PathProblem::NoData)
         })
     }
+}
+
+/// Returns for each family of a route what the check has found, and the sentence about the exit node's devices.
+fn describe_working(state: &RouteStatus) -> Vec<(String, String)> {
+    let route = &state.route;
+    let through = |subject: String, exit: &str, family: Option<Cidr>| {
+        let uplinks =
+            state.exits.iter().filter(|status| status.node == exit).flat_map(|status| &status.uplinks);
+        let uplinks = uplinks.filter(|uplink| family.is_none_or(|family| family.includes(uplink.network)));
+        let devices = BTreeSet::from_iter(uplinks.map(describe_uplink));
+        let leaves = if devices.is_empty() {
+            String::new()
+        } else {
+            format!(" It leaves by {}.", abridged(devices, MAX_NAMES))
+        };
+        (format!("{subject} works as far as its exit node {exit}"), leaves)
+    };
+    let families = families(state);
+    if families.is_empty() {
+        return Vec::from_iter(
+            state.active.iter().map(|exit| through(format!("The route to {route}"), &exit.node, None)),
+        );
+    }
+    let describe = |Family { name, network, active }: Family<'_>| match active {
+        Some(exit) => through(format!("For {name}, the route to {route}"), &exit.node, Some(network)),
+        None => {
+            (format!("The route to {route} refuses {name}"), format!(" None of its exit nodes has {name}."))
+        }
+    };
+    families.into_iter().map(describe).collect()
+}
+
+fn describe_uplink(Uplink { network, device, source, is_by_default_route }: &Uplink) -> String {
+    let gateway = if *is_by_default_route && network.prefix() > 0 { " (the default route)" } else { "" };
+    let source = source.map(|source| format!(" as {source}")).unwrap_or_default();
+    format!("{device}{gateway}{source}")
 }

@@ -25,6 +25,7 @@ use std::sync::{Arc, Mutex};
 
 use serde::Serialize;
 use tokio::sync::{mpsc, watch};
+use weave_controllers::exits::ExitsHandle;
 use weave_controllers::flow_log::{FlowLogHandle, LogAccess, shows_connections};
 use weave_controllers::identity::Identities;
 use weave_diagnose::check::Checker;
@@ -62,6 +63,7 @@ pub struct Responder {
     pub access: LogAccess,
     pub tracer: Tracer,
     pub flow_log: FlowLogHandle,
+    pub exits: ExitsHandle,
     pub identities: Identities,
     pub traced: TracedDestination,
 }
@@ -170,7 +172,11 @@ impl Responder {
                 ))
             }
             Query::Rollout {} => to_json(&self.list_progress()),
-            Query::Check { peers, only } => to_json(&self.checker.check(peers, &only).await?),
+            Query::Check { peers, only } => {
+                // The command asks for the state of the routes next.
+                let (report, ()) = tokio::join!(self.checker.check(peers, &only), self.exits.retest());
+                to_json(&report?)
+            }
             Query::Probe { send_to } => to_json(&self.checker.answer_probe(from, send_to).await?),
             Query::Find { container } => to_json(&self.find_containers(container).await),
             Query::Send(packet) => {

@@ -1,6 +1,7 @@
 use std::sync::Arc;
 
 use tokio::sync::watch;
+use weave_controllers::routes::RouteFeed;
 use weave_diagnose::check::AskPeer;
 use weave_event_loop::Input;
 use weave_node::net::{NodeNetwork, NodeSettings};
@@ -45,6 +46,7 @@ async fn status_has_the_own_links_only_and_unknown_queries_are_refused() {
         access: LogAccess::new(identity, watch::Sender::default().subscribe()),
         tracer,
         flow_log: FlowLogHandle::default(),
+        exits: ExitsHandle::new(RouteFeed::new("unused".as_ref(), &Default::default())).0,
         identities: Identities::new(false),
         traced: TracedDestination::default(),
     };

@@ -1,6 +1,6 @@
 //! Finds the namespace of each pod of this node, and the interfaces by which a container could bypass its routes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weave_cni_server::other_networks::{OtherInterface, find_other_interfaces};
@@ -11,8 +11,8 @@ use weave_node::net::exits::refused_interfaces;
 use weave_node::spec::RoutesSpec;
 use weave_proto::local::cni::PodPort;
 use weave_proto::routes::Route;
-use weave_routes::forwarding::{NextHop, Selection};
-use weave_routes::{covers, selects};
+use weave_routes::forwarding::{NextHops, Selection};
+use weave_routes::{RouteList, covers, selects};
 
 use crate::identity::Identities;
 
@@ -31,13 +31,34 @@ struct Container {
     refused: Vec<IpAddr>,
 }
 
+impl Container {
+    /// Returns whether a route applies to it, or may do so.
+    fn uses_any(&self, routes: &RouteList) -> bool {
+        routes.iter().any(|route| self.namespace.as_ref().is_none_or(|namespace| selects(route, namespace)))
+    }
+}
+
+/// Of which containers the interfaces are read, among those that use a route.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Inspect {
+    All,
+    /// Those that are new, are starting, or have just started.
+    Changed,
+}
+
 /// The pods and containers of this node, by their host interfaces.
 #[derive(Default)]
 pub(super) struct Containers(BTreeMap<String, Container>);
 
 impl Containers {
     /// Replaces the containers. After an error, they keep the other interfaces that were found before.
-    pub(super) fn read(&mut self, identities: &Identities, pods: Vec<PodPort>) -> Result<(), KernelError> {
+    pub(super) fn read(
+        &mut self,
+        identities: &Identities,
+        pods: Vec<PodPort>,
+        routes: &RouteList,
+        inspect: Inspect,
+    ) -> Result<(), KernelError> {
         let mut earlier = std::mem::take(&mut self.0);
         if identities.is_in_kubernetes() {
             for PodPort { host_interface, address, pod, .. } in pods {
@@ -59,27 +80,36 @@ impl Containers {
             return Ok(());
         }
 
+        let mut inspected = BTreeSet::new();
         for local in identities.local().borrow().values() {
             let port = &local.attached.port;
-            let container = Container {
+            let mut container = Container {
                 name: local.name(),
                 address: port.address,
                 namespace: local.identity.as_ref().ok().map(|identity| identity.namespace.to_string()),
                 is_pending: local.is_pending,
                 refused: Vec::new(),
-                other_interfaces: earlier
-                    .remove(&port.host_interface)
-                    .map(|old| old.other_interfaces)
-                    .unwrap_or_default(),
+                other_interfaces: Vec::new(),
             };
+            if container.uses_any(routes) {
+                let old = earlier.remove(&port.host_interface);
+                let is_known = |old: &Container| !old.is_pending && old.namespace == container.namespace;
+                if inspect == Inspect::All || !old.as_ref().is_some_and(is_known) {
+                    inspected.insert(port.host_interface.clone());
+                }
+                container.other_interfaces = old.map(|old| old.other_interfaces).unwrap_or_default();
+            }
             self.0.insert(port.host_interface.clone(), container);
         }
-        if self.0.is_empty() {
-            return Ok(());
+        if !inspected.is_empty() {
+            let mut found = find_other_interfaces(&Netlink::open_route()?, &inspected)?;
+            for (host_interface, container) in self.0.iter_mut().filter(|(name, _)| inspected.contains(*name))
+            {
+                container.other_interfaces = found.remove(host_interface).unwrap_or_default();
+            }
         }
-        let mut found = find_other_interfaces(&Netlink::open_route()?, &self.0.keys().cloned().collect())?;
-        for (host_interface, container) in &mut self.0 {
-            container.other_interfaces = found.remove(host_interface).unwrap_or_default();
+        if self.0.values().all(|container| container.other_interfaces.is_empty()) {
+            return Ok(());
         }
         for (Mac(mac), destination) in refused_interfaces()? {
             let has_interface = |container: &&mut Container| {
@@ -90,6 +120,11 @@ impl Containers {
             }
         }
         Ok(())
+    }
+
+    /// Returns whether a route applies to any container.
+    pub(super) fn use_any(&self, routes: &RouteList) -> bool {
+        self.0.values().any(|container| container.uses_any(routes))
     }
 
     pub(super) fn add_to(&self, spec: &mut RoutesSpec, bridge: &BridgeState) {
@@ -114,9 +149,9 @@ impl Containers {
     }
 
     /// Returns the addresses of the containers whose other interfaces are refused the route's destination.
-    pub(super) fn with_second_network(&self, route: &Route, hop: NextHop) -> Vec<IpAddr> {
+    pub(super) fn with_second_network(&self, route: &Route, hops: NextHops) -> Vec<IpAddr> {
         let is_refused = |container: &&Container| {
-            hop != NextHop::Local
+            !hops.are_local()
                 && selects(route, container.namespace.as_deref().unwrap_or_default())
                 && container.other_interfaces.iter().any(|interface| interface.mac.is_some())
         };
@@ -124,7 +159,7 @@ impl Containers {
     }
 
     /// Returns why containers cannot use a route.
-    pub(super) fn problems(&self, route: &Route, hop: NextHop) -> Vec<String> {
+    pub(super) fn problems(&self, route: &Route, hops: NextHops) -> Vec<String> {
         let mut problems = Vec::new();
         if !route.from.is_empty()
             && let Some(names) =
@@ -141,7 +176,7 @@ impl Containers {
             let is_needed = !route.from.is_empty() || container.refused.iter().any(|&to| covers(route, to));
             is_selected && is_needed && !container.other_interfaces.is_empty()
         };
-        if hop != NextHop::Local
+        if !hops.are_local()
             && let Some(names) = self.names(bypasses)
         {
             problems.push(format!(

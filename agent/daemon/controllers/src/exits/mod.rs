@@ -1,8 +1,10 @@
-//! Applies the routes through other nodes: probes their exit nodes, chooses among them, and passes the result to the
-//! node's network. Without routes, the task sleeps.
+//! Applies the routes through other nodes: follows their exit nodes, chooses among them, and passes the result to the
+//! node's network. Without routes, the task sleeps. Without a container that uses one, it reads and sends next to nothing.
 
 mod containers;
 mod saved;
+mod status;
+mod uplinks;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,37 +13,51 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use futures_util::future::OptionFuture;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::block_in_place;
 use tokio::time::MissedTickBehavior;
+use weave_event_loop::EventLoopHandle;
+use weave_kernel::KernelError;
 use weave_node::firewall::exit_probe::{ExitProber, ProbeReply};
-use weave_node::net::exits::host_routes;
+use weave_node::net::exits::RouteTraffic;
 use weave_node::net::{NetError, NodeNetwork};
 use weave_node::spec::RoutesSpec;
-use weave_proto::local::status::{ExitState, ExitStatus, RouteStatus};
-use weave_proto::routes::{Destination, ExitNode, Route};
-use weave_proto::{Cidr, PeerName};
+use weave_os::time::unix_time;
+use weave_paths::Path;
+use weave_proto::local::status::RouteStatus;
+use weave_proto::peer::VersionStamp;
+use weave_proto::peer::directory::Directory;
+use weave_proto::peer::exits::ExitListing;
+use weave_proto::routes::{Destination, Route};
+use weave_proto::{Cidr, Names, PeerName};
 use weave_router::NodeSnapshot;
 use weave_routes::RouteList;
-use weave_routes::failover::{Failover, Probe, ROUND_INTERVAL};
-use weave_routes::forwarding::{Forwarding, NextHop};
-use weave_routes::uplink::{can_forward, own_networks};
+use weave_routes::failover::{ExitInfo, Failover, Probe, ROUND_INTERVAL};
+use weave_routes::forwarding::{Forwarding, NextHop, NextHops};
+use weave_state_files::data_dir::{DataFile, json};
 
-use self::containers::Containers;
-use self::saved::Saved;
-use crate::identity::{ContainerUpdates, Identities, UpdateError, UpdateRequests, resolvers};
+use self::containers::{Containers, Inspect};
+use self::saved::{SavedChoices, SavedUplinks};
+use self::uplinks::{NodeInputs, Uplinks};
+use crate::identity::{
+    ContainerUpdates, Identities, UnattachedContainer, UpdateError, UpdateRequests, resolvers,
+};
 use crate::routes::{RouteFeed, RoutesReceiver};
 
-/// How often the node's own routes, its resolvers and its containers are read.
+/// How often the node's resolvers and its containers are read while a route applies to one of them, and otherwise.
 const READ_INTERVAL: Duration = Duration::from_millis(900);
+const UNUSED_READ_INTERVAL: Duration = Duration::from_secs(10);
 /// How long an address counts as a node's after its peer has lost its path, as it may at a restart.
 const NODE_LIFETIME: Duration = Duration::from_secs(600);
+/// How long `weave check` waits for the exit nodes. A silent one has failed by then.
+const RETEST_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Lets other tasks wait for the routes, and shows their state. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct ExitsHandle {
     routes: RoutesReceiver,
     updates: ContainerUpdates,
+    retests: mpsc::UnboundedSender<oneshot::Sender<()>>,
     pub(crate) status: watch::Receiver<Vec<RouteStatus>>,
 }
 
@@ -51,10 +67,11 @@ impl ExitsHandle {
         let routes = feed.subscribe();
         let (updates, requests) =
             ContainerUpdates::new("the routes through other nodes are not in force yet");
+        let (retests, retest_requests) = mpsc::unbounded_channel();
         let (sender, status) = watch::channel(Vec::new());
         (
-            Self { routes: routes.clone(), updates, status },
-            ExitChannels { _feed: feed, routes, requests, status: sender },
+            Self { routes: routes.clone(), updates, retests, status },
+            ExitChannels { _feed: feed, routes, requests, retests: retest_requests, status: sender },
         )
     }
 
@@ -66,6 +83,15 @@ impl ExitsHandle {
     pub(crate) async fn update(&self) -> Result<(), UpdateError> {
         if self.has_routes() { self.updates.update().await } else { Ok(()) }
     }
+
+    /// Probes all exit nodes, also those of idle routes, and returns when the status has the results.
+    pub async fn retest(&self) {
+        let (done, finished) = oneshot::channel();
+        if self.has_routes() && self.retests.send(done).is_ok() {
+            // The task drops the sender. On a path that keeps losing probes, the status has the latest results.
+            let _ = tokio::time::timeout(RETEST_TIMEOUT, finished).await;
+        }
+    }
 }
 
 pub struct ExitChannels {
@@ -74,16 +100,22 @@ pub struct ExitChannels {
     _feed: RouteFeed,
     routes: RoutesReceiver,
     requests: UpdateRequests,
+    retests: mpsc::UnboundedReceiver<oneshot::Sender<()>>,
     status: watch::Sender<Vec<RouteStatus>>,
 }
 
 /// The parts of the agent that the task reads and drives.
 pub struct ExitController {
     pub me: PeerName,
+    pub names: &'static Names,
     pub node: NodeNetwork,
     pub identities: Identities,
+    pub event_loop: EventLoopHandle,
     pub snapshots: watch::Receiver<Option<NodeSnapshot>>,
+    pub listings: watch::Receiver<Directory<ExitListing>>,
+    pub no_masquerade: Vec<Cidr>,
     pub run_dir: PathBuf,
+    pub uplinks_file: DataFile,
     pub resolv_conf: PathBuf,
 }
 
@@ -94,21 +126,45 @@ struct State {
     failover: Failover,
     /// The socket for probes, and the node's address to which it is bound.
     prober: Option<(IpAddr, ExitProber)>,
-    /// The destinations for which this node had a route of its own.
-    had_route: BTreeSet<Destination>,
-    /// The routes whose packets this node forwards as an exit node.
-    served: Vec<Route>,
-    own_networks: BTreeSet<Cidr>,
+    traffic: Option<RouteTraffic>,
+    uplinks: Option<Uplinks>,
+    /// The last listing of this node.
+    published: Option<ExitListing>,
+    /// What was known of each exit node when it was last retested.
+    exits: BTreeMap<PeerName, ExitVersion>,
     /// The addresses of other nodes, and when each was last seen.
     nodes: BTreeMap<IpAddr, Instant>,
     resolvers: BTreeSet<IpAddr>,
     containers: Containers,
+    unattached: Vec<UnattachedContainer>,
+    /// Whether containers have come, gone or changed since they were read.
+    are_containers_outdated: bool,
     /// `None` if the node must be read again.
     read_at: Option<Instant>,
-    /// Why the last reading of the node is incomplete.
-    errors: Vec<String>,
+    errors: BTreeMap<Step, String>,
     applied: Option<RoutesSpec>,
-    saved: Saved,
+    memory: SavedUplinks,
+    saved_memory: SavedUplinks,
+    saved_choices: SavedChoices,
+    /// The warning about a failed write of the choices.
+    unsaved_choices: Option<String>,
+}
+
+/// A part of the work whose error the status shows until it succeeds again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Step {
+    Containers,
+    Probes,
+    Traffic,
+    Uplinks,
+}
+
+/// A change of any field is a reason to probe an exit node.
+#[derive(PartialEq, Eq)]
+struct ExitVersion {
+    listing: Option<VersionStamp>,
+    is_present: bool,
+    path: Option<Path>,
 }
 
 impl ExitController {
@@ -119,33 +175,71 @@ impl ExitController {
         self.node.watch_bridge().wait_for(Option::is_some).await?;
         self.identities.table().wait_for(|table| !table.is_starting).await?;
 
-        let saved = Saved::load(&self.run_dir);
-        let failover = Failover::new(saved.choices.clone());
-        let mut state = State { failover, had_route: saved.had_route.clone(), saved, ..State::default() };
-        let mut local = self.identities.local();
+        let saved_choices = SavedChoices::load(&self.run_dir);
+        let failover = Failover::new(saved_choices.choices.clone());
+        let memory: SavedUplinks = self.uplinks_file.load(json).unwrap_or_default();
+        let mut state =
+            State { failover, saved_choices, saved_memory: memory.clone(), memory, ..State::default() };
+        let (mut local, mut listings) = (self.identities.local(), self.listings.clone());
         let mut rounds = tokio::time::interval(ROUND_INTERVAL);
         rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut retests = Vec::new();
         loop {
             let routes = channels.routes.borrow_and_update().clone().unwrap_or_default();
             let result = self.update(&mut state, routes, &channels.status).await;
             channels.requests.answer(&result);
 
             let has_routes = !state.routes.is_empty();
-            loop {
-                let reply = OptionFuture::from(state.prober.as_ref().map(|(_, prober)| prober.receive()));
-                tokio::select! {
-                    Some(()) = channels.requests.accept() => state.read_at = None,
-                    changed = channels.routes.changed() => changed?,
-                    Ok(()) = local.changed(), if has_routes => state.read_at = None,
-                    _ = rounds.tick(), if has_routes || result.is_err() => {
-                        let probes = state.failover.start_round();
-                        self.send_probes(&mut state, probes);
-                    }
-                    Some(Ok(reply)) = reply => if !self.handle_reply(&mut state, reply) { continue },
+            let mut needs_update = false;
+            while !needs_update {
+                if state.failover.is_settled() {
+                    retests.clear();
                 }
-                break;
+                let reply = OptionFuture::from(state.prober.as_ref().map(|(_, prober)| prober.receive()));
+                let uplink_change = OptionFuture::from(state.uplinks.as_mut().map(Uplinks::changed));
+                needs_update = true;
+                tokio::select! {
+                    Some(()) = channels.requests.accept() => state.are_containers_outdated = true,
+                    changed = channels.routes.changed() => changed?,
+                    Ok(()) = local.changed(), if has_routes => state.are_containers_outdated = true,
+                    Ok(()) = listings.changed(), if has_routes => {}
+                    Some(()) = uplink_change => {}
+                    Some(done) = channels.retests.recv() => {
+                        state.failover.retest(None);
+                        retests.push(done);
+                    }
+                    _ = rounds.tick(), if has_routes || result.is_err() => {
+                        needs_update = self.start_round(&mut state) || result.is_err();
+                    }
+                    Some(Ok(reply)) = reply => needs_update = self.handle_reply(&mut state, reply),
+                }
             }
         }
+    }
+
+    /// Sends the probes that are due. Returns whether anything may have changed.
+    fn start_round(&self, state: &mut State) -> bool {
+        let is_used = state.containers.use_any(&state.routes);
+        let used = if is_used { state.used_routes() } else { Ok(Vec::new()) };
+        let has_changed = state.note(Step::Traffic, "cannot count the routes' packets", used.as_ref().err());
+        // Without the counters, all routes are probed.
+        for position in used.unwrap_or_else(|_| (0..state.routes.len()).collect()) {
+            if let Some(route) = state.routes.get(position) {
+                state.failover.handle_traffic(route.to);
+            }
+        }
+        let has_news = self.read_exits(state);
+        let probes = state.failover.start_round();
+        let has_probes = !probes.is_empty();
+        self.send_probes(state, probes);
+
+        let interval = if is_used { READ_INTERVAL } else { UNUSED_READ_INTERVAL };
+        state.read_at.take_if(|at| at.elapsed() >= interval);
+        has_changed
+            || has_news
+            || has_probes
+            || state.read_at.is_none()
+            || state.unattached != self.identities.unattached()
     }
 
     /// Passes the routes and their present exit nodes to the node's network, and then publishes them.
@@ -158,57 +252,89 @@ impl ExitController {
         let mut new_probes = Vec::new();
         if state.applied.is_none() || routes != state.routes {
             new_probes = state.failover.set_routes(&routes);
-            state.had_route.retain(|&to| routes.through(self.me).any(|route| route.to == to));
+            state.exits.retain(|&exit, _| routes.through(exit).next().is_some());
+            state.memory.sources.retain(&routes);
+            state.uplinks.iter_mut().for_each(Uplinks::invalidate);
             state.routes = routes;
             state.read_at = None;
         }
         let mut spec = RoutesSpec::default();
         if state.routes.is_empty() {
-            state.prober = None;
+            (state.prober, state.traffic, state.uplinks) = (None, None, None);
+            state.memory.remembered.clear();
         } else {
-            if state.read_at.is_none_or(|at| at.elapsed() >= READ_INTERVAL) {
-                self.read_node(state).await?;
-            }
+            self.read_node(state).await?;
+            let surveyed = block_in_place(|| self.read_uplinks(state));
+            state.note(Step::Uplinks, "cannot read the node's own routes", surveyed.as_ref().err());
+            self.read_exits(state);
             self.send_probes(state, new_probes);
             spec = self.build_spec(state);
         }
 
-        let saved = Saved { choices: state.failover.choices().clone(), had_route: state.had_route.clone() };
-        if saved != state.saved {
-            match block_in_place(|| saved.store(&self.run_dir)) {
-                Ok(()) => state.saved = saved,
-                Err(error) => {
-                    state.note_error(format!("a restart of the agent may change the exit node: {error}"))
-                }
-            }
-        }
+        self.save(state);
         if state.applied.as_ref() != Some(&spec) {
             state.applied = None;
             // The node's status shows an error.
             self.node.set_routes(spec.clone()).await?;
         }
+        // Other nodes probe when the listing arrives, so it follows the rules that answer them.
+        let listing = match &mut state.uplinks {
+            Some(uplinks) => uplinks.take_listing(state.published.as_ref()),
+            None => Some(ExitListing::default()).filter(|empty| state.published.as_ref() != Some(empty)),
+        };
+        if let Some(listing) = listing {
+            self.event_loop.set_exit_listing(listing.clone()).await;
+            state.published = Some(listing);
+        }
 
-        let new: Vec<_> =
-            spec.forwarding.entries().map(|(_, route, hop)| self.status(state, route, hop)).collect();
+        state.unattached = self.identities.unattached();
+        let has_ipv6 = spec.forwarding.pod_cidrs.iter().any(|pods| pods.first().is_ipv6());
+        let entries = spec.forwarding.entries();
+        let new: Vec<_> = entries.map(|(_, route, hops)| self.status(state, route, hops, has_ipv6)).collect();
         status.send_if_modified(|old| {
-            log_changes(old, &new);
+            status::log_changes(old, &new);
             std::mem::replace(old, new) != *old
         });
         state.applied = Some(spec);
         Ok(())
     }
 
+    fn save(&self, state: &mut State) {
+        if *state.failover.choices() != state.saved_choices.choices {
+            let choices = SavedChoices { choices: state.failover.choices().clone() };
+            let stored =
+                block_in_place(|| choices.store(&self.run_dir)).map(|()| state.saved_choices = choices);
+            state.unsaved_choices =
+                stored.err().map(|error| format!("a restart of the agent may change the exit node: {error}"));
+        }
+        state.memory.sources.expire(unix_time());
+        // The file reports a failed write in the status, and the next update repeats it.
+        if state.memory != state.saved_memory
+            && block_in_place(|| self.uplinks_file.write_json(&state.memory)).is_ok()
+        {
+            state.saved_memory = state.memory.clone();
+        }
+    }
+
+    /// Reads the containers if they have changed, and all that the kernel does not report if that is due.
     async fn read_node(&self, state: &mut State) -> Result<(), NetError> {
-        let now = Instant::now();
-        state.read_at = Some(now);
-        state.errors.clear();
+        let is_due = state.read_at.is_none();
+        if !is_due && !state.are_containers_outdated {
+            return Ok(());
+        }
         let pods = self.node.pods().await?;
+        let now = Instant::now();
+        state.read_at.get_or_insert(now);
+        state.are_containers_outdated = false;
         block_in_place(|| {
-            if let Err(error) = state.containers.read(&self.identities, pods) {
-                state.note_error(format!("cannot check whether containers have other networks: {error}"));
-            }
+            let inspect = if is_due { Inspect::All } else { Inspect::Changed };
+            let read = state.containers.read(&self.identities, pods, &state.routes, inspect);
+            state.note(
+                Step::Containers,
+                "cannot check whether containers have other networks",
+                read.as_ref().err(),
+            );
             state.resolvers = resolvers::read(&self.resolv_conf);
-            self.read_uplinks(state);
         });
 
         if let Some(snapshot) = &*self.snapshots.borrow() {
@@ -216,40 +342,71 @@ impl ExitController {
             state.nodes.extend(addresses.map(|address| (address.to_canonical(), now)));
         }
         state.nodes.retain(|_, seen| now < *seen + NODE_LIFETIME);
-
-        let own = self.node.bridge().and_then(|bridge| bridge.address);
-        if state.prober.as_ref().map(|(address, _)| *address) != own {
-            match own.map(|own| ExitProber::open(own).map(|prober| (own, prober))).transpose() {
-                Ok(prober) => state.prober = prober,
-                Err(error) => state.note_error(format!("cannot probe the exit nodes: {error}")),
-            }
-        }
         Ok(())
     }
 
-    /// Finds the routes that this node can serve as an exit node.
-    fn read_uplinks(&self, state: &mut State) {
-        state.served = state.routes.through(self.me).cloned().collect();
-        if state.served.is_empty() {
-            return;
-        }
-        match host_routes() {
-            Ok(table) => {
-                state.served.retain(|route| can_forward(&table, route.to, &mut state.had_route));
-                state.own_networks = own_networks(&table);
+    fn read_uplinks(&self, state: &mut State) -> Result<(), KernelError> {
+        let uplinks = match &mut state.uplinks {
+            Some(uplinks) => uplinks,
+            closed => closed.insert(Uplinks::open(self.names)?),
+        };
+        let (Some(bridge), Some(snapshot)) = (self.node.bridge(), self.snapshots.borrow().clone()) else {
+            return Ok(());
+        };
+        let routes = Vec::from_iter(state.routes.through(self.me).cloned());
+        let node = NodeInputs {
+            routes: &routes,
+            bridge: &bridge,
+            snapshot: &snapshot,
+            no_masquerade: &self.no_masquerade,
+        };
+        uplinks.update(&node, &mut state.memory.remembered)
+    }
+
+    /// Passes what the mesh knows of the exit nodes to the failover. Returns whether any of it is new.
+    fn read_exits(&self, state: &mut State) -> bool {
+        let (listings, snapshot) = (self.listings.borrow(), self.snapshots.borrow());
+        let mut has_news = false;
+        for exit in state.routes.iter().flat_map(|route| &route.via) {
+            let Some(peer) = exit.peer else { continue };
+            let listed = listings.get(&peer);
+            let version = ExitVersion {
+                listing: listed.map(|listed| listed.listing.stamp()),
+                is_present: listed.is_some_and(|listed| listed.unreachable_since.is_none()),
+                path: snapshot
+                    .as_ref()
+                    .and_then(|snapshot| snapshot.table.route(peer))
+                    .map(|route| route.path),
+            };
+            if state.exits.get(&peer) == Some(&version) {
+                continue;
             }
-            Err(error) => {
-                state.served.clear();
-                state.note_error(format!("this node cannot be an exit node: {error}"));
+            if let Some(listed) = listed {
+                state.memory.sources.update(&exit.node, &listed.listing.entries, unix_time());
             }
+            let listing = listed.map(|listed| listed.listing.entries.clone()).unwrap_or_default();
+            state.failover.set_exit(peer, ExitInfo { listing, is_present: version.is_present });
+            state.exits.insert(peer, version);
+            has_news = true;
         }
+        has_news
     }
 
     fn send_probes(&self, state: &mut State, probes: Vec<Probe>) {
+        if probes.is_empty() {
+            return;
+        }
+        let own = self.node.bridge().and_then(|bridge| bridge.address);
+        if state.prober.as_ref().map(|(address, _)| *address) != own {
+            let opened = own.map(|own| ExitProber::open(own).map(|prober| (own, prober))).transpose();
+            state.note(Step::Probes, "cannot probe the exit nodes", opened.as_ref().err());
+            state.prober = opened.ok().flatten();
+        }
         let snapshot = self.snapshots.borrow();
         for probe in probes {
             if probe.exit == self.me {
-                state.failover.handle_reply(probe, state.served.iter().any(|route| route.to == probe.to));
+                let is_served = state.serves(probe.to);
+                state.failover.handle_reply(probe, is_served);
             } else if let Some((_, prober)) = &state.prober
                 && let Some(route) = snapshot.as_ref().and_then(|snapshot| snapshot.table.route(probe.exit))
             {
@@ -258,101 +415,71 @@ impl ExitController {
         }
     }
 
-    /// Returns whether the reply has changed the state of its exit node.
+    /// Returns whether the reply may change the state or the choice of an exit node.
     fn handle_reply(&self, state: &mut State, reply: ProbeReply) -> bool {
         let snapshot = self.snapshots.borrow();
         let Some(NodeSnapshot { table, .. }) = &*snapshot else { return false };
         let mut exits =
             state.routes.iter().flat_map(|route| &route.via).filter_map(|exit| table.route(exit.peer?));
         let Some(sender) = exits.find(|route| route.overlay == reply.from) else { return false };
-
-        let probe = Probe { exit: sender.peer, to: reply.to };
-        let before = state.failover.state(probe);
-        state.failover.handle_reply(probe, reply.is_served);
-        state.failover.state(probe) != before
+        state.failover.handle_reply(Probe { exit: sender.peer, to: reply.to }, reply.is_served)
     }
 
     fn build_spec(&self, state: &mut State) -> RoutesSpec {
-        let hops = state.routes.iter().map(|route| match state.failover.choose(route) {
-            Some(exit) if exit == self.me => NextHop::Local,
-            Some(exit) => NextHop::Exit(exit),
-            None => NextHop::Refused,
-        });
+        let bridge = self.node.bridge();
+        let has_ipv6 = bridge.as_ref().is_some_and(|bridge| bridge.ipv6.is_some());
+        let hops = state.routes.iter().map(|route| self.choose(&mut state.failover, route, has_ipv6));
         let forwarding =
             Forwarding { routes: state.routes.clone(), hops: hops.collect(), ..Forwarding::default() };
-        let mut spec = RoutesSpec { forwarding, served: state.served.clone(), ..RoutesSpec::default() };
+        let mut spec = RoutesSpec {
+            forwarding,
+            served: state.routes.through(self.me).filter(|route| state.serves(route.to)).cloned().collect(),
+            uplinks: state.uplinks.as_ref().map(|uplinks| uplinks.survey.rules.clone()).unwrap_or_default(),
+            ..RoutesSpec::default()
+        };
         if state.routes.iter().any(|route| route.to == Destination::Default) {
             spec.nodes = state.nodes.keys().copied().collect();
             spec.resolvers.clone_from(&state.resolvers);
-            spec.own_networks.clone_from(&state.own_networks);
         }
-        if let Some(bridge) = self.node.bridge() {
+        if let Some(bridge) = bridge {
             state.containers.add_to(&mut spec, &bridge);
         }
         spec
     }
 
-    fn status(&self, state: &State, route: &Route, hop: NextHop) -> RouteStatus {
-        let active = match hop {
-            NextHop::Exit(peer) => Some(peer),
-            NextHop::Local => Some(self.me),
-            NextHop::Refused => None,
+    fn choose(&self, failover: &mut Failover, route: &Route, has_ipv6: bool) -> NextHops {
+        let mut choose = |family| match failover.choose(route, family) {
+            Some(exit) if exit == self.me => NextHop::Local,
+            Some(exit) => NextHop::Exit(exit),
+            None => NextHop::Refused,
         };
-        let is_in_kubernetes = self.identities.is_in_kubernetes();
-        let mut problems = state.containers.problems(route, hop);
-        problems.extend(state.errors.iter().cloned());
-        let resolvers = state.resolvers.iter().filter(|_| route.to == Destination::Default);
-        let mut unattached = self.identities.unattached();
-        unattached.retain(|container| hop != NextHop::Local && route.from.contains(&container.namespace));
-        RouteStatus {
-            resolvers: resolvers.copied().collect(),
-            with_second_network: state.containers.with_second_network(route, hop),
-            unattached: unattached.into_iter().map(|container| container.name).collect(),
-            route: route.clone(),
-            active: route.via.iter().find(|exit| active.is_some() && exit.peer == active).cloned(),
-            exits: route
-                .via
-                .iter()
-                .map(|exit| exit_status(&state.failover, exit, route.to, is_in_kubernetes))
-                .collect(),
-            problems,
+        match route.to {
+            Destination::Default if has_ipv6 => {
+                NextHops { ipv4: choose(Cidr::ALL_IPV4), ipv6: choose(Cidr::ALL_IPV6) }
+            }
+            Destination::Network(network) if network.first().is_ipv6() => choose(Cidr::ALL_IPV6).into(),
+            Destination::Default | Destination::Network(_) => choose(Cidr::ALL_IPV4).into(),
         }
     }
 }
 
 impl State {
-    fn note_error(&mut self, text: String) {
-        if !self.errors.contains(&text) {
-            self.errors.push(text);
+    /// Returns whether this node forwards to a destination as an exit node.
+    fn serves(&self, to: Destination) -> bool {
+        self.uplinks.as_ref().is_some_and(|uplinks| uplinks.survey.serves(to))
+    }
+
+    /// Returns the positions of the routes that have had packets since the last call.
+    fn used_routes(&mut self) -> Result<Vec<usize>, KernelError> {
+        match &mut self.traffic {
+            Some(traffic) => traffic.take_used(),
+            closed => closed.insert(RouteTraffic::open()?).take_used(),
         }
     }
-}
 
-fn exit_status(failover: &Failover, exit: &ExitNode, to: Destination, is_in_kubernetes: bool) -> ExitStatus {
-    let state = exit.peer.map_or(ExitState::Missing, |exit| failover.state(Probe { exit, to }));
-    let reason = match (state, to) {
-        (ExitState::Missing, _) if !is_in_kubernetes => Some(
-            "it was revoked or has left; to use a new node with its name, add the route again".to_owned(),
-        ),
-        (ExitState::Unreachable, _) => Some("it does not answer pings through the overlay".to_owned()),
-        (ExitState::NotServing, Destination::Default) => {
-            Some("it has no working default route, or has not applied this route".to_owned())
-        }
-        (ExitState::NotServing, Destination::Network(network)) => {
-            Some(format!("it has no working route to {network}, or has not applied this route"))
-        }
-        (ExitState::Ready | ExitState::Missing | ExitState::Unknown, _) => None,
-    };
-    ExitStatus { node: exit.node.clone(), state, reason }
-}
-
-fn log_changes(old: &[RouteStatus], new: &[RouteStatus]) {
-    for RouteStatus { route, active, .. } in new {
-        if old.iter().any(|before| before.route == *route && before.active != *active) {
-            match active {
-                Some(exit) => tracing::info!(%route, exit = exit.node, "a route has changed its exit node"),
-                None => tracing::warn!(%route, "no exit node of a route works"),
-            }
-        }
+    /// Sets or ends the error of a step. Returns whether that is a change.
+    fn note(&mut self, step: Step, what: &str, error: Option<&impl std::fmt::Display>) -> bool {
+        let Some(error) = error else { return self.errors.remove(&step).is_some() };
+        self.errors.insert(step, format!("{what}: {error}")).is_none()
     }
 }

@@ -1,23 +1,22 @@
-//! Keeps the choice of exit nodes for the next start of the agent. Like the kernel's state, it ends at a reboot.
+//! Keeps what the next start of the agent must know about exit nodes.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use weave_proto::routes::Destination;
 use weave_routes::failover::Choices;
+use weave_routes::sources::SourceHistory;
+use weave_routes::uplink::Remembered;
 use weave_state_files::run_dir::{self, EXIT_CHOICES};
 
+/// The exit node of each route. Like the connections that depend on it, it ends at a reboot.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Saved {
+pub(super) struct SavedChoices {
     pub(super) choices: Choices,
-    /// See [`weave_routes::uplink::can_forward`].
-    pub(super) had_route: BTreeSet<Destination>,
 }
 
-impl Saved {
+impl SavedChoices {
     /// Without a readable file, each route starts with its first exit node.
     pub(super) fn load(directory: &Path) -> Self {
         let content = std::fs::read(directory.join(EXIT_CHOICES)).unwrap_or_default();
@@ -27,4 +26,12 @@ impl Saved {
     pub(super) fn store(&self, directory: &Path) -> io::Result<()> {
         run_dir::replace(directory, EXIT_CHOICES, &serde_json::to_vec(self)?)
     }
+}
+
+/// The content of [`UPLINKS`](weave_state_files::data_dir::UPLINKS), which outlasts a reboot.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct SavedUplinks {
+    pub(super) remembered: Remembered,
+    pub(super) sources: SourceHistory,
 }

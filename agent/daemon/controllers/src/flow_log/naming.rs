@@ -24,7 +24,7 @@ use weave_proto::peer::flows::MAX_ADDRESSES;
 use weave_router::NodeSnapshot;
 use weave_status::StatusReceiver;
 use weave_status::peers::host_names;
-use weave_status::routes::route_for;
+use weave_status::routes::{exit_for, route_for};
 
 use super::clock;
 use super::local::LocalEnds;
@@ -343,7 +343,7 @@ impl Namer {
         let namespace = source.namespace().unwrap_or_default();
         let port = matches!(key.protocol, Protocol::Tcp | Protocol::Udp).then_some(key.port);
         let route = route_for(&status.node.routes, namespace, destination, port)?;
-        Some(route.active.as_ref()?.node.clone())
+        Some(exit_for(route, destination)?.node.clone())
     }
 
     /// Returns one end of a flow. `None` if it should wait for a name.

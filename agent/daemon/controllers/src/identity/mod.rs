@@ -29,8 +29,8 @@ mod tracker;
 mod updates;
 
 pub(crate) use published_ports::DockerPorts;
-pub(crate) use registry::LocalContainers;
 pub use registry::{Identities, OwnPods};
+pub(crate) use registry::{LocalContainers, UnattachedContainer};
 pub(crate) use rules::{LocalContainer, to_pod};
 pub use saved::keep_listings;
 pub use tracker::IdentityTracker;

@@ -51,7 +51,7 @@ pub struct Identities {
 }
 
 /// A container that has an address, but none of weave.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct UnattachedContainer {
     pub(crate) namespace: String,
     pub(crate) name: String,

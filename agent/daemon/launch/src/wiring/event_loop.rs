@@ -6,7 +6,6 @@ use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, watch};
 use weave_api::queries::{Responder, TracedDestination};
-use weave_controllers::flow_log::FlowLogHandle;
 use weave_dataplane::driver::DriverCommand;
 use weave_diagnose::check::{AskPeer, Checker};
 use weave_diagnose::trace::Tracer;
@@ -17,8 +16,8 @@ use weave_proto::peer::Hello;
 use weave_router::NodeSnapshot;
 use weave_store::Store;
 
-use super::Wiring;
 use super::tasks::EarlyEnd;
+use super::{TrafficHandles, Wiring};
 use crate::agent::AtShutdown;
 use crate::exit::Exit;
 
@@ -42,13 +41,13 @@ impl Wiring {
         store: Arc<Store>,
         peers: PeerNet,
         core: Core,
-        flow_log: &FlowLogHandle,
+        traffic: &TrafficHandles,
     ) {
         self.spawn_endless("the event loop", EarlyEnd::ExecutorGone, core.event_loop.run());
 
         // The router limits the number of queries.
         let (queries, asked) = mpsc::unbounded_channel();
-        let responder = self.responder(peers.mesh_trust(), flow_log);
+        let responder = self.responder(peers.mesh_trust(), traffic);
         self.spawn_endless("the answers to other peers", EarlyEnd::ExecutorGone, responder.run(asked));
 
         let executor = Executor {
@@ -73,7 +72,7 @@ impl Wiring {
         });
     }
 
-    fn responder(&self, trust: MeshTrust, flow_log: &FlowLogHandle) -> Responder {
+    fn responder(&self, trust: MeshTrust, traffic: &TrafficHandles) -> Responder {
         let event_loop = self.event_loop.clone();
         let ask: AskPeer = Box::new(move |peer, query, timeout| {
             let event_loop = event_loop.clone();
@@ -89,7 +88,8 @@ impl Wiring {
             trust,
             access: self.log_access.clone(),
             tracer: Tracer::new(self.status.clone(), self.node.clone()),
-            flow_log: flow_log.clone(),
+            flow_log: traffic.flow_log.clone(),
+            exits: traffic.exits.clone(),
             identities: self.identities.clone(),
             traced: TracedDestination::default(),
         }

@@ -14,6 +14,7 @@ use weave_node::net::own;
 use weave_proto::PeerName;
 use weave_proto::local::status::NodeStatus;
 use weave_settings::{Accelerate, Settings};
+use weave_state_files::data_dir::UPLINKS;
 use weave_status::processor;
 use weave_store::Presence;
 
@@ -53,10 +54,15 @@ impl Wiring {
         let (handle, channels) = ExitsHandle::new(self.routes.clone());
         let controller = ExitController {
             me,
+            names: settings.names,
             node: self.node.clone(),
             identities: self.identities.clone(),
+            event_loop: self.event_loop.clone(),
             snapshots: self.snapshots.clone(),
+            listings: self.exit_listings.clone(),
+            no_masquerade: settings.node.no_masquerade.clone().unwrap_or_default().0,
             run_dir: settings.paths.run_dir.clone(),
+            uplinks_file: UPLINKS.at(&settings.paths.data_dir).reporting_to(&self.notes),
             resolv_conf: settings.dns.resolv_conf.clone(),
         };
         self.spawn("the routes through other nodes", controller.run(channels));

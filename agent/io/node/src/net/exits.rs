@@ -1,15 +1,15 @@
 //! Keeps the kernel's objects for routes through other nodes. A mesh without routes has none of them.
 //!
-//! The table `inet weave_routes` marks each packet by which a pod leaves the overlay. Routing rules follow the mark:
+//! The table `inet weave_routes` marks each packet from a pod to a destination of its routes. Routing rules follow the mark:
 //!
 //! ```text
-//!   mark of an exit node      ─▶  default via that node, by its tunnel
-//!   refused                   ─▶  unreachable
-//!   none, from the bridge     ─▶  blackhole
-//!   direct                    ─▶  the node's own routes
+//!   mark of an exit node          ─▶  default via that node, by its tunnel
+//!   refused                       ─▶  unreachable
+//!   none, to such a destination   ─▶  blackhole
+//!   direct                        ─▶  the node's own routes
 //! ```
-//! So each half fails closed. Without the table, no packet of a pod leaves the overlay. Without a rule, the table drops
-//! the packets that would leave outside a tunnel. docs/adr/0036-routes-fail-closed.md has the reasons.
+//! So each half fails closed. Without the table, no packet of a pod reaches these destinations. Without a rule, the table
+//! drops the packets that would leave outside a tunnel. docs/adr/0036-routes-fail-closed.md has the reasons.
 
 mod host_routes;
 
@@ -23,21 +23,26 @@ use weave_kernel::nftables::{self, Drift, correct, drift, elements, remove_table
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::flow_counters::set_name;
 use weave_nftables::packet_path::EXIT_RULES;
-use weave_nftables::{FilledTable, IpFamily, SetId, TableFamily, address_from};
+use weave_nftables::uapi::NFTA_OBJ_DATA;
+use weave_nftables::{Count, FilledTable, IpFamily, SetId, TableFamily, address_from, kind};
 use weave_proto::routes::Destination;
 use weave_proto::{Cidr, PeerName};
-use weave_routes::forwarding::{Forwarding, NextHop};
+use weave_routes::forwarding::{Forwarding, NextHop, Selection};
 
-pub use self::host_routes::host_routes;
+pub use self::host_routes::{RouteLookup, connected_networks, list_networks};
 use super::channels::publish;
+use super::fail_closed::merged;
 use super::kernel::Kernel;
 use super::policy_routing::{PolicyRouting, Target};
 use super::rules::MarkRule;
 use super::state::{Route, TUNNEL_DEVICES};
+pub use super::watch::{UplinkChange, UplinkWatch};
 use super::{desired, ipv6};
 use crate::firewall::elements::ROUTES_TABLE;
 use crate::firewall::render::SkeletonInputs;
-use crate::firewall::render::exits::{Mark, MarkedExit, REFUSED, ROUTED_CONNECTION, routes_table};
+use crate::firewall::render::exits::{
+    Mark, MarkedExit, REFUSED, ROUTE_COUNTERS, ROUTED_CONNECTION, routes_table,
+};
 use crate::spec::{NodeSpec, RoutesSpec};
 
 const DNS_PORT: u16 = 53;
@@ -52,20 +57,20 @@ struct Objects {
 impl Objects {
     fn new(kernel: &Kernel, spec: &NodeSpec, routes: &RoutesSpec) -> Self {
         let mut in_use = BTreeSet::<PeerName>::new();
-        for hop in &routes.forwarding.hops {
+        for hop in routes.forwarding.hops.iter().flat_map(|hops| [hops.ipv4, hops.ipv6]) {
             if let NextHop::Exit(peer) = hop {
-                in_use.insert(*peer);
+                in_use.insert(peer);
             }
         }
 
         let mut routing = PolicyRouting::new(&EXIT_RULES);
-        let mut add = |mark, pod_cidr, target| add_table(&mut routing, spec, mark, pod_cidr, target);
+        discard_unmarked(&mut routing, spec, &routes.forwarding);
+        let mut add = |mark, pod_cidr, target| add_table(&mut routing, mark, pod_cidr, target);
         for range in spec.pod_ranges() {
-            add(Mark::NONE, range, Target::Blackhole);
             add(Mark::REFUSED, range, Target::Unreachable);
         }
         let mut exits = BTreeMap::new();
-        for (exit, mark) in in_use.into_iter().zip((Mark::FIRST_EXIT.0..).map(Mark)) {
+        for (exit, mark) in in_use.into_iter().zip((Mark::FIRST_EXIT.0..Mark::LOCAL_EXIT.0).map(Mark)) {
             let peer = spec.peers.iter().find(|peer| peer.peer == exit);
             let route = peer.zip(spec.address).map(|(peer, own)| desired::route_to_peer(spec, peer, own));
             add(mark, spec.mesh_range, target(kernel, route.as_ref()));
@@ -83,16 +88,55 @@ impl Objects {
     }
 }
 
+/// Discards the unmarked packets from each pod to the destinations of its routes. One rule covers the routes of all
+/// containers. Only pods with further routes need rules for their addresses.
+fn discard_unmarked(routing: &mut PolicyRouting, spec: &NodeSpec, forwarding: &Forwarding) {
+    let mut add = |table, destinations: &BTreeSet<Cidr>, sources: Option<&[IpAddr]>| {
+        for pod_cidr in spec.pod_ranges() {
+            let family = IpFamily::of(pod_cidr.first());
+            let is_in_family = |network: &Cidr| IpFamily::of(network.first()) == family;
+            if !destinations.iter().any(is_in_family) {
+                continue;
+            }
+            routing.add_route(table, pod_cidr, Target::Throw);
+            for destination in destinations.iter().copied().filter(is_in_family) {
+                routing.add_route(table, destination, Target::Blackhole);
+            }
+            let input = Some(spec.options.names.bridge.to_owned());
+            let rule = MarkRule { input, mask: Mark::MASK, table, ..MarkRule::default() };
+            let Some(sources) = sources else {
+                routing.add_rule(family, rule);
+                continue;
+            };
+            for block in merged(sources.iter().map(|&pod| Cidr::host(pod)).filter(is_in_family)) {
+                routing.add_rule(
+                    family,
+                    MarkRule { from: Some((block.first(), block.prefix())), ..rule.clone() },
+                );
+            }
+        }
+    };
+    let of_all = forwarding.destinations(Some(Selection::new(&forwarding.routes, None)));
+    add(EXIT_RULES.tables.start, &of_all, None);
+
+    let mut pods: BTreeMap<Option<Selection>, Vec<IpAddr>> = BTreeMap::new();
+    for (&address, &selection) in &forwarding.pods {
+        pods.entry(selection).or_default().push(address);
+    }
+    // A table keeps its number while pods come and go.
+    let selections = [None].into_iter().chain(forwarding.selections().into_iter().map(Some));
+    for (selection, table) in selections.zip(EXIT_RULES.pod_tables.clone()) {
+        let Some(sources) = pods.get(&selection) else { continue };
+        add(table, &(&forwarding.destinations(selection) - &of_all), Some(sources));
+    }
+}
+
 /// Leads the packets with a mark to `target`, in the family of `pod_cidr`. A `throw` route leaves packets to pods to the
 /// following rules.
-fn add_table(routing: &mut PolicyRouting, spec: &NodeSpec, mark: Mark, pod_cidr: Cidr, target: Target) {
+fn add_table(routing: &mut PolicyRouting, mark: Mark, pod_cidr: Cidr, target: Target) {
     let family = IpFamily::of(pod_cidr.first());
     let table = EXIT_RULES.tables.start + u32::from(mark.0);
-    let input = (mark == Mark::NONE).then(|| spec.options.names.bridge.to_owned());
-    routing.add_rule(
-        family,
-        MarkRule { input, mark: mark.bits(), mask: Mark::MASK, table, ..MarkRule::default() },
-    );
+    routing.add_rule(family, MarkRule { mark: mark.bits(), mask: Mark::MASK, table, ..MarkRule::default() });
     routing.add_route(table, pod_cidr, Target::Throw);
     routing.add_default_route(table, family, target);
 }
@@ -120,6 +164,8 @@ pub(super) struct Exits {
     applied: Option<Objects>,
     /// Whether open connections may have another way than the routes give them now.
     has_stale_connections: bool,
+    /// The addresses that this node's own routes have named as the source since the agent's start.
+    preferred_sources: BTreeSet<IpAddr>,
     tunnels: watch::Sender<Forwarding>,
 }
 
@@ -127,7 +173,15 @@ impl Exits {
     pub(super) fn open(kernel: &Kernel, tunnels: watch::Sender<Forwarding>) -> Self {
         // If nftables cannot be read, the first pass reports that.
         let had_table = has_table(&kernel.netfilter).unwrap_or(false);
-        Self { spec: None, had_table, is_clean: false, applied: None, has_stale_connections: true, tunnels }
+        Self {
+            spec: None,
+            had_table,
+            is_clean: false,
+            applied: None,
+            has_stale_connections: true,
+            preferred_sources: BTreeSet::new(),
+            tunnels,
+        }
     }
 
     /// Returns whether the node's other tables must let routed packets pass.
@@ -139,7 +193,10 @@ impl Exits {
         self.has_stale_connections |= self.spec.as_ref().is_none_or(|old| {
             (&old.forwarding.routes, &old.forwarding.hops, &old.nodes, &old.resolvers)
                 != (&spec.forwarding.routes, &spec.forwarding.hops, &spec.nodes, &spec.resolvers)
+                || old.uplinks.sources != spec.uplinks.sources
         });
+        let preferred = spec.uplinks.sources.iter().filter(|rule| rule.is_preferred);
+        self.preferred_sources.extend(preferred.map(|rule| rule.source));
         self.spec = Some(spec);
     }
 
@@ -173,6 +230,7 @@ impl Exits {
             if self.has_stale_connections {
                 conntrack::delete_connections(&kernel.netfilter, |original, replies, mark| {
                     is_stale(spec, original, replies, mark & ROUTED_CONNECTION != 0)
+                        || has_former_source(spec, original, replies, &self.preferred_sources)
                 })
                 .map_err(|error| KernelError::Step {
                     step: "delete the connections of former routes".to_owned(),
@@ -224,6 +282,62 @@ fn is_stale(spec: &RoutesSpec, original: Tuple, replies: Tuple, was_routed: bool
     });
     let is_masqueraded = replies.destination != original.source;
     if is_masqueraded { is_routed || was_routed } else { was_routed && !is_routed }
+}
+
+/// Returns whether this exit node has given a connection another source address than its route has now. Unlike with
+/// masquerading, the kernel keeps such an entry when the address or the device goes.
+fn has_former_source(
+    spec: &RoutesSpec,
+    original: Tuple,
+    replies: Tuple,
+    preferred: &BTreeSet<IpAddr>,
+) -> bool {
+    let (pod, server, source) = (original.source, original.destination, replies.destination);
+    let forwarding = &spec.forwarding;
+    if preferred.is_empty() || server != replies.source || source == pod || !forwarding.is_pod(pod) {
+        return false;
+    }
+    let is_exit = !forwarding.pods.contains_key(&pod)
+        || matches!(forwarding.lookup(pod, server), Some((_, NextHop::Local)));
+    let sources = spec.uplinks.sources_for(server);
+    is_exit && preferred.contains(&source) && !sources.is_empty() && !sources.contains(&source)
+}
+
+/// Counts the packets that this node's pods send by each route.
+#[derive(Debug)]
+pub struct RouteTraffic {
+    netfilter: Netlink,
+    /// The last values, by the position of the route.
+    packets: BTreeMap<usize, u64>,
+}
+
+impl RouteTraffic {
+    /// Opens a socket in the network namespace of the calling thread.
+    ///
+    /// # Errors
+    /// Returns an error if the socket cannot be opened.
+    pub fn open() -> Result<Self, KernelError> {
+        Ok(Self { netfilter: Netlink::open_netfilter()?, packets: BTreeMap::new() })
+    }
+
+    /// Returns the positions of the routes that have had packets since the last call.
+    ///
+    /// # Errors
+    /// Returns an error if nftables cannot be read.
+    pub fn take_used(&mut self) -> Result<Vec<usize>, KernelError> {
+        let counters = nftables::list(&self.netfilter, kind::COUNTER, TableFamily::Inet, &[ROUTES_TABLE])?;
+        let values = counters.iter().filter_map(|counter| {
+            let position = ROUTE_COUNTERS.iter().position(|name| name == counter.name())?;
+            Some((position, Count::decode(counter.value(NFTA_OBJ_DATA)?).packets))
+        });
+        let before = std::mem::replace(&mut self.packets, values.collect());
+        // A new table counts from 0.
+        let used = self
+            .packets
+            .iter()
+            .filter(|&(position, packets)| *packets > 0 && before.get(position) != Some(packets));
+        Ok(used.map(|(&position, _)| position).collect())
+    }
 }
 
 /// Returns the second interfaces of containers whose packets were refused recently, each with a destination.

@@ -292,7 +292,7 @@ fn destination(block: Cidr) -> (IpAddr, u8) {
 }
 
 /// Joins adjacent blocks of one family, because the kernel tries the rules for IPv6 one by one. `sorted` must not overlap.
-fn merged(sorted: impl Iterator<Item = Cidr>) -> Vec<Cidr> {
+pub(super) fn merged(sorted: impl Iterator<Item = Cidr>) -> Vec<Cidr> {
     let mut runs: Vec<(IpAddr, IpAddr)> = Vec::new();
     for block in sorted {
         match runs.last_mut() {

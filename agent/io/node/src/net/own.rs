@@ -56,9 +56,14 @@ pub(crate) fn local_addresses(
 /// # Errors
 /// Returns an error if the kernel's state cannot be read.
 pub fn subnets(names: &Names) -> Result<Vec<Cidr>, KernelError> {
+    subnets_on(|device| !is_own_device(names, device))
+}
+
+/// Like [`subnets`], for these devices.
+pub(super) fn subnets_on(is_wanted: impl Fn(&str) -> bool) -> Result<Vec<Cidr>, KernelError> {
     let rtnetlink = Netlink::open_route()?;
     // A device without a name has just been deleted.
-    let is_underlay = |index| index_to_name(&rtnetlink, index).is_ok_and(|name| !is_own_device(names, &name));
+    let is_underlay = |index| index_to_name(&rtnetlink, index).is_ok_and(|name| is_wanted(&name));
 
     let mut subnets = BTreeSet::new();
     let request = RouteNetlinkMessage::GetAddress(AddressMessage::default());

@@ -238,7 +238,8 @@ pub(super) fn observe_routes(
                 RouteType::Multicast => Target::Martian,
                 _ => Target::Tunnel { device: output_index_of(&message).unwrap_or(0), gateway, mtu },
             };
-            let is_own = message.header.protocol == OWN_PROTOCOL && group.tables.contains(&table);
+            let is_own = message.header.protocol == OWN_PROTOCOL
+                && (group.tables.contains(&table) || group.pod_tables.contains(&table));
             is_own.then_some(((table, destination?), target))
         })?);
     }

@@ -6,18 +6,23 @@
 use std::net::IpAddr;
 use std::ops::Range;
 
+use netlink_packet_route::route::RouteProtocol;
 use weave_kernel::names::ROUTE_PROTOCOL;
 use weave_kernel::read_u32;
-use weave_kernel::uapi::{AF_BRIDGE, IFLA_IFNAME, IFLA_MASTER, IFLA_MTU, NUD_INCOMPLETE, RTA_DST, RTA_OIF};
+use weave_kernel::uapi::{
+    AF_BRIDGE, IFLA_IFNAME, IFLA_MASTER, IFLA_MTU, NUD_INCOMPLETE, RT_TABLE_LOCAL, RTA_DST, RTA_OIF,
+};
 use weave_nftables::address_from;
 use weave_proto::Cidr;
+use weave_routes::uplink::RouteOrigin;
 
 /// Length of `struct rtmsg` and of `struct ndmsg`.
 const HEADER_LEN: usize = 12;
 /// Length of `struct ifinfomsg`.
 const DEVICE_HEADER_LEN: usize = 16;
-/// Where the prefix length and the protocol number are in `struct rtmsg`.
+/// Where the prefix length, the table and the protocol number are in `struct rtmsg`.
 const ROUTE_PREFIX_AT: usize = 1;
+const ROUTE_TABLE_AT: usize = 4;
 const ROUTE_PROTOCOL_AT: usize = 5;
 /// Where the index of the device is in a message about a device, an address or a neighbour.
 const INDEX_AT: usize = 4;
@@ -47,6 +52,22 @@ pub(super) fn route_destination(payload: &[u8]) -> Option<Cidr> {
 /// Returns whether a route has the agent's protocol number.
 pub(super) fn is_our_route(payload: &[u8]) -> bool {
     payload.get(ROUTE_PROTOCOL_AT) == Some(&ROUTE_PROTOCOL)
+}
+
+/// Returns who has added a route. `None` for the agent's routes, and for those to the node's own addresses.
+pub(super) fn foreign_route_origin(payload: &[u8]) -> Option<RouteOrigin> {
+    use RouteProtocol::{Babel, Bgp, Bird, Eigrp, Isis, Kernel, Ospf, Ra, Rip, Zebra};
+    if is_our_route(payload) || payload.get(ROUTE_TABLE_AT) == Some(&RT_TABLE_LOCAL) {
+        return None;
+    }
+    let protocol = RouteProtocol::from(*payload.get(ROUTE_PROTOCOL_AT)?);
+    Some(if matches!(protocol, Kernel | Ra) {
+        RouteOrigin::Connected
+    } else if matches!(protocol, Babel | Bgp | Bird | Eigrp | Isis | Ospf | Rip | Zebra) {
+        RouteOrigin::Dynamic
+    } else {
+        RouteOrigin::Static
+    })
 }
 
 /// Returns the index of a route's output device.

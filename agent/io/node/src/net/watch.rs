@@ -7,7 +7,8 @@
 //! overflows and notifications are lost, the watch reports a change.
 //!
 //! [`ForeignRuleWatch`] reports changed rules of other programs' firewalls.
-//! `UnderlayWatch` waits for changes of MTUs and addresses, and `GroupWatch` for changes of multicast groups.
+//! `UnderlayWatch` waits for changes of MTUs and addresses, `UplinkWatch` for those of other programs' routing,
+//! and `GroupWatch` for those of multicast groups.
 
 mod firewall;
 mod groups;
@@ -15,6 +16,7 @@ mod ports;
 mod routes;
 mod subscription;
 mod underlay;
+mod uplinks;
 
 pub(crate) use self::firewall::FirewallWatch;
 pub(super) use self::firewall::ForeignRuleWatch;
@@ -22,6 +24,7 @@ pub(crate) use self::groups::GroupWatch;
 pub(super) use self::ports::{ChangedDevice, PortEvents};
 pub(super) use self::routes::{Changed, RouteWatch, WatchFilter};
 pub use self::underlay::UnderlayWatch;
+pub use self::uplinks::{UplinkChange, UplinkWatch};
 
 #[cfg(test)]
 mod tests;

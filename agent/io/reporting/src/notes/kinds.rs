@@ -372,10 +372,16 @@ kinds! {
         BrokenRoutes: BrokenRoute,
         /// A route works, but one of its exit nodes does not.
         ExitNodes: FailedExitNode,
+        /// A route works, but single containers cannot use it.
+        ImpairedRoutes: Warning,
+        /// Traffic leaves an exit node with another address than a day ago.
+        ExitAddress: Warning,
         /// The current routes cannot be read, so earlier ones apply.
         StaleRoutes: Warning,
         /// The routes cannot be saved.
         UnsavedRoutes: Warning,
+        /// The uplinks of exit nodes cannot be saved.
+        UnsavedUplinks: Warning,
         /// A setting of the mesh names a revoked node.
         SettingReferences: Warning,
         /// Only some peers require encryption.

@@ -64,6 +64,9 @@ files! {
     FOLDER_POLICIES: "policy-dir.json", "the last good network policies", unsaved: Some(ProblemKind::UnsavedPolicies);
     PEER_LABELS: "peer-labels.json", "the labels of other nodes' containers", unsaved: Some(ProblemKind::UnsavedLabels);
     ROUTES: "routes.json", "the routes from Kubernetes", unsaved: Some(ProblemKind::UnsavedRoutes);
+    UPLINKS: "uplinks.json", "the uplinks of exit nodes",
+        loss: "the node has forgotten to which networks it had a way of its own",
+        unsaved: Some(ProblemKind::UnsavedUplinks);
     RESOLUTIONS: "domain-addresses.jsonl", "the resolved addresses";
     DNS_NAMES: "dns-names.json", "the DNS names",
         damaged_name: Some("dns-names.damaged"),

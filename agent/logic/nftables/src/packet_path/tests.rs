@@ -35,7 +35,10 @@ fn mark_bits_queues_and_routing_tables_do_not_overlap() {
     let mut tables = BTreeSet::new();
     for group in RULE_GROUPS {
         assert!(PACKET_MARKS.contains(&group.mark) && group.tables.end <= FIRST_POD_TABLE, "{group:?}");
-        assert!(group.tables.clone().all(|table| tables.insert(table)), "{group:?}");
+        assert!(
+            group.tables.clone().chain(group.pod_tables.clone()).all(|table| tables.insert(table)),
+            "{group:?}"
+        );
     }
     for pair in RULE_GROUPS.windows(2) {
         assert!(pair[0].lead > pair[1].lead && pair[0].mark != pair[1].mark, "{pair:#?}");
@@ -66,9 +69,12 @@ fn write_rules(page: &mut String) -> std::fmt::Result {
         page,
         "\n## Routing rules\n\n| priority | mark | tables | purpose and position |\n|---|---|---|---|"
     )?;
-    for RuleGroup { mark, tables, lead, reason, .. } in RULE_GROUPS {
-        let (first, last) = (tables.start, tables.end - 1);
-        let tables = if first == last { first.to_string() } else { format!("{first} to {last}") };
+    for RuleGroup { mark, tables, pod_tables, lead, reason, .. } in RULE_GROUPS {
+        let ranges = [tables, pod_tables].into_iter().filter(|range| !range.is_empty()).map(|range| {
+            let (first, last) = (range.start, range.end - 1);
+            if first == last { first.to_string() } else { format!("{first} to {last}") }
+        });
+        let tables = Vec::from_iter(ranges).join(", ");
         writeln!(page, "| N − {lead} | `{:#010x}` | {tables} | {reason} |", mark.mask)?;
     }
     writeln!(

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use weave_proto::local::status::{ExitState, RouteStatus};
+use weave_status::routes::{families, lost_family};
 
 use super::{Writer, flag, table};
 
@@ -20,13 +21,16 @@ impl Writer<'_> {
         for (status, (to, from)) in routes.iter().zip(&labels) {
             up.push((
                 [to.as_str(), from.as_str()],
-                flag(status.active.is_some() && status.problems.is_empty()),
+                flag(status.active.is_some() && status.errors.is_empty() && lost_family(status).is_none()),
             ));
             for exit in &status.exits {
                 let labels = [to.as_str(), from.as_str(), exit.node.as_str()];
                 ready.push((labels, flag(exit.state == ExitState::Ready)));
-                active
-                    .push((labels, flag(status.active.as_ref().is_some_and(|used| used.node == exit.node))));
+                let mut used = status
+                    .active
+                    .iter()
+                    .chain(families(status).into_iter().filter_map(|family| family.active));
+                active.push((labels, flag(used.any(|used| used.node == exit.node))));
             }
         }
         self.gauges(&table::ROUTE_UP, up)?;

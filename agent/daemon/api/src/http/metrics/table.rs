@@ -130,7 +130,7 @@ metrics! {
     ROUTE_UP = Weave Gauge "weave_route_up" ["destination", "from"]
         "Whether a route through other nodes works on this node. `from` lists its namespaces, and is `all` without any.";
     ROUTE_EXIT_READY = Weave Gauge "weave_route_exit_ready" ["destination", "from", "exit"]
-        "Whether an exit node is reachable from this node, and serves the route.";
+        "Whether an exit node is reachable from this node, and serves all of the route.";
     ROUTE_EXIT_ACTIVE = Weave Gauge "weave_route_exit_active" ["destination", "from", "exit"]
         "Whether this node sends the route's new connections through the exit node.";
 

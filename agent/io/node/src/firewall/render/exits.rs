@@ -3,17 +3,22 @@
 //!
 //! | chain | on the node of | purpose |
 //! |---|---|---|
-//! | `from_pod` | the pod | marks each packet that leaves the overlay: for an exit node, as refused, or as direct |
+//! | `from_pod` | the pod | marks each packet to a destination of the pod's routes: for an exit node, as refused, or as direct |
 //! | `other_network` | the pod | refuses what a container sends around its routes, by a second interface |
 //! | `keep_source` | the pod | prevents masquerading, which is left to the exit node |
 //! | `leave` | the pod | drops routed packets that would leave outside a tunnel |
 //! | `from_exit` | the pod | accepts outside source addresses only in replies to routed connections |
 //! | `served` | the exit | admits packets to the destinations of its routes |
 //! | `answer_probe` | the exit | confirms these destinations in pings, so it needs no running agent |
+//! | `guard_uplinks` | the exit | keeps the packets for a lost network from the default gateway |
+//! | `exit_source` | the exit | gives packets the source address of the node's own route |
 //!
 //! Each packet is judged by the present routes, so a change also applies to open connections.
 
+mod exit_node;
+
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use weave_nftables::flow_counters::{self, TEST_MAC, set_name};
@@ -24,8 +29,8 @@ use weave_nftables::{
 };
 use weave_proto::routes::{Destination, Route};
 use weave_proto::{Cidr, PeerName};
-use weave_routes::UNROUTED;
 use weave_routes::forwarding::{NextHop, Selection};
+use weave_routes::{MAX_ROUTES, UNROUTED};
 
 use super::common::{
     DESTINATION_PORT, FRAME_FROM, FixedChain, ICMP_TYPE, TUNNEL_PREFIX, chain, differs_network,
@@ -62,6 +67,10 @@ const RESOLVERS: &str = "resolvers";
 /// The MAC addresses of all exit nodes.
 const EXITS: &str = "exits";
 const UNKNOWN_POD: &str = "unknown_pod";
+const UNROUTED_CHAIN: &str = "unrouted";
+/// The counters of the packets that pods send by each route, in the order of the routes.
+pub(crate) static ROUTE_COUNTERS: LazyLock<Vec<String>> =
+    LazyLock::new(|| (0..MAX_ROUTES).map(|position| format!("route_{position}")).collect());
 
 /// The agent's part of a packet's mark.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,7 +80,7 @@ impl Mark {
     pub(crate) const MASK: u32 = packet_path::ROUTE_MARK.mask;
     const SHIFT: u32 = Self::MASK.trailing_zeros();
 
-    /// No rule has judged the packet.
+    /// No rule has judged the packet, or no route of its pod leads to its destination.
     pub(crate) const NONE: Self = Self(0);
     /// The packet may leave by the node's own routes.
     pub(crate) const DIRECT: Self = Self(1);
@@ -80,6 +89,8 @@ impl Mark {
     const FROM_EXIT: Self = Self(3);
     /// The exit nodes in use have this mark and the following ones.
     pub(crate) const FIRST_EXIT: Self = Self(4);
+    /// This node is the exit node of its own pod's packet. No exit node has this mark or a higher one.
+    pub(crate) const LOCAL_EXIT: Self = Self(127);
 
     pub(crate) const fn bits(self) -> u32 {
         (self.0 as u32) << Self::SHIFT
@@ -133,8 +144,9 @@ pub(crate) fn routes_table(
     let mut chains = builder.arriving_chains();
     chains.extend(builder.classifying_chains());
     chains.extend(builder.leaving_chains());
-    let skeleton =
-        Table { table_family: TableFamily::Inet, name: ROUTES_TABLE, counters: Vec::new(), sets, chains };
+    chains.extend(builder.source_chains());
+    let counters = ROUTE_COUNTERS.iter().take(spec.forwarding.routes.len()).map(String::as_str).collect();
+    let skeleton = Table { table_family: TableFamily::Inet, name: ROUTES_TABLE, counters, sets, chains };
     FilledTable { skeleton, elements }
 }
 
@@ -197,41 +209,12 @@ impl Builder<'_> {
         let from_exit = from_ethernet(rule()).within([FRAME_FROM], EXITS);
         from_tunnel.push(Mark::FROM_EXIT.set(from_exit));
 
-        let destinations: BTreeSet<_> = self.spec.served.iter().map(|route| route.to).collect();
-        let answers = destinations.into_iter().map(|to| {
-            let (kind, address) = exit_probe::encode_destination(to);
-            let probe = probe_equals(
-                probe_equals(rule(), exit_probe::KIND_AT, &kind),
-                exit_probe::ADDRESS_AT,
-                &address,
-            );
-            probe.set_transport_bytes(exit_probe::ANSWER_AT, exit_probe::SERVED).accept()
-        });
-
         vec![
             packet_path::FROM_EXIT_NODES.chain(vec![from_any_tunnel().goto("from_tunnel")]),
             chain("from_tunnel", from_tunnel),
-            chain("answer_probe", answers.collect()),
+            chain("answer_probe", self.answering_rules()),
             chain("served", self.served_rules()),
         ]
-    }
-
-    /// Returns the rules that mark the packets which this exit node forwards. `inet weave` drops the others.
-    fn served_rules(&self) -> Vec<Rule> {
-        let (defaults, networks): (Vec<_>, Vec<_>) =
-            self.spec.served.iter().partition(|route| route.to == Destination::Default);
-        let admit = |routes: Vec<&Route>| -> Vec<Rule> {
-            let matches = routes.into_iter().flat_map(|route| self.matches(route));
-            matches.map(|rule| Mark::DIRECT.set(rule).accept()).collect()
-        };
-        let mut rules = admit(networks);
-        if !defaults.is_empty() {
-            let closed = UNROUTED.iter().map(|(network, _)| network).chain(&self.spec.own_networks);
-            rules.extend(closed.map(|&network| to_network(network).accept()));
-            rules.push(to_this_node().accept());
-            rules.extend(admit(defaults));
-        }
-        rules
     }
 
     /// Returns the chains that mark packets for routing. They come after DNAT, so they see the real destination.
@@ -249,16 +232,11 @@ impl Builder<'_> {
             is_new.within([Field::INPUT_NAME], UNCHECKED_BRIDGES).goto("other_network"),
         ]);
 
-        let choose = || rule().verdict(Verdict::Jump("choose".to_owned()));
-        let mut from_pod = vec![Mark::DIRECT.set(rule()), is_reply().accept()];
-        for &PodFamily { ip, .. } in &self.families {
-            // The agent's test of other firewalls has a source that no pod has, and never leaves the node.
-            let test = from_ethernet(to_network(Cidr::host(outside_address(ip))));
-            from_pod.push(test.equals(FRAME_FROM, TEST_MAC).accept());
-        }
-        from_pod.extend([choose(), Mark::DIRECT.differs(rule()).set_connection_bits(ROUTED_CONNECTION)]);
-        let mut other_network = vec![is_reply().accept(), choose()];
-        other_network.extend([Mark::NONE, Mark::DIRECT].map(|mark| mark.matches(rule()).accept()));
+        let mut unless_routed = vec![rule().verdict(Verdict::Jump("choose".to_owned()))];
+        unless_routed
+            .extend([Mark::NONE, Mark::DIRECT, Mark::LOCAL_EXIT].map(|mark| mark.matches(rule()).accept()));
+        let from_pod = [unless_routed.clone(), vec![rule().set_connection_bits(ROUTED_CONNECTION)]].concat();
+        let mut other_network = [vec![is_reply().accept()], unless_routed].concat();
         other_network.push(Mark::REFUSED.set(rule()));
         for &PodFamily { ip, .. } in &self.families {
             let key = [FRAME_FROM, ip.destination()];
@@ -271,6 +249,7 @@ impl Builder<'_> {
             chain("other_network", other_network),
             chain("from_exit", self.reply_rules()),
             chain("choose", self.choosing_rules()),
+            chain(UNROUTED_CHAIN, self.unrouted_rules()),
         ];
         for selection in self.spec.forwarding.selections().into_iter().map(Some).chain([None]) {
             chains.push(Chain {
@@ -282,13 +261,26 @@ impl Builder<'_> {
         chains
     }
 
-    /// Returns the rules that skip the destinations to which no route applies, and lead to the sender's routes.
-    fn choosing_rules(&self) -> Vec<Rule> {
+    /// Returns the rules that accept the packets to which no route applies.
+    fn unrouted_rules(&self) -> Vec<Rule> {
+        let mut matches = vec![is_reply()];
+        for &PodFamily { ip, .. } in &self.families {
+            // The agent's test of other firewalls has a source that no pod has, and never leaves the node.
+            let test = from_ethernet(to_network(Cidr::host(outside_address(ip))));
+            matches.push(test.equals(FRAME_FROM, TEST_MAC));
+        }
         let ranges = self.families.iter().map(|family| family.range);
         let unrouted = UNROUTED.iter().map(|(network, _)| *network);
-        let skipped = ranges.chain(self.inputs.old_network.map(|old| old.range)).chain(unrouted);
-        let mut rules: Vec<_> = skipped.map(|network| to_network(network).verdict(Verdict::Return)).collect();
-        rules.push(to_this_node().verdict(Verdict::Return));
+        matches.extend(
+            ranges.chain(self.inputs.old_network.map(|old| old.range)).chain(unrouted).map(to_network),
+        );
+        matches.push(rule().equals(Field::DESTINATION_TYPE, RTN_LOCAL.to_ne_bytes()));
+        matches.into_iter().map(Rule::accept).collect()
+    }
+
+    /// Returns the rules that lead to the sender's routes.
+    fn choosing_rules(&self) -> Vec<Rule> {
+        let mut rules = Vec::new();
         for &PodFamily { ip, .. } in &self.families {
             rules.push(self.on_bridge().ip(ip).map(ip.source(), &set_name(PODS, ip)));
         }
@@ -301,23 +293,37 @@ impl Builder<'_> {
     /// Returns the rules for the routes of a pod. If its namespace is unknown, they drop the packets for which it
     /// matters. The pod then retransmits them.
     fn route_rules(&self, selection: Option<Selection>) -> Vec<Rule> {
-        let mut rules = Vec::new();
+        // Routing rules discard the unmarked packets to these destinations. All others keep their mark, which another
+        // program's rule may compare without a mask.
+        let destinations = self.spec.forwarding.destinations(selection);
+        if destinations.is_empty() {
+            return Vec::new();
+        }
+        let mut rules: Vec<_> =
+            destinations.into_iter().map(|network| Mark::DIRECT.set(to_network(network))).collect();
+        rules.push(Mark::NONE.matches(rule()).verdict(Verdict::Return));
+        rules.push(rule().verdict(Verdict::Jump(UNROUTED_CHAIN.to_owned())));
+
         let mut exemptions = self.exemptions_from_default();
-        for (position, route, hop) in self.spec.forwarding.entries() {
+        for ((position, route, hops), counter) in self.spec.forwarding.entries().zip(&*ROUTE_COUNTERS) {
             if selection.is_some_and(|selection| !selection.contains(position)) {
                 continue;
             }
             if route.to == Destination::Default {
                 rules.append(&mut exemptions);
             }
-            let mark = match hop {
-                NextHop::Local => Mark::DIRECT,
-                NextHop::Refused => Mark::REFUSED,
-                NextHop::Exit(peer) => self.exits.get(&peer).map_or(Mark::REFUSED, |exit| exit.mark),
-            };
             let is_certain = selection.is_some() || route.from.is_empty();
-            for rule in self.matches(route) {
-                rules.push(if is_certain { mark.set(rule).verdict(Verdict::Return) } else { rule.drop() });
+            for (ip, rule) in self.matches(route) {
+                let mark = match if ip == IpFamily::V4 { hops.ipv4 } else { hops.ipv6 } {
+                    NextHop::Local => Mark::LOCAL_EXIT,
+                    NextHop::Refused => Mark::REFUSED,
+                    NextHop::Exit(peer) => self.exits.get(&peer).map_or(Mark::REFUSED, |exit| exit.mark),
+                };
+                rules.push(if is_certain {
+                    mark.set(rule).count(counter).verdict(Verdict::Return)
+                } else {
+                    rule.drop()
+                });
             }
         }
         rules
@@ -356,20 +362,27 @@ impl Builder<'_> {
         // This includes the node's own ICMP errors about replies, which would show its address to the server.
         let of_connection = routed(outside_tunnels.clone()).equals(Field::CONNECTION_DIRECTION, ORIGINAL);
         let untracked = outside_tunnels.equals(Field::INPUT_NAME, device(self.inputs.names.bridge));
-        let leave = vec![
+        let (mut leave, mut chains) = self.guards();
+        leave.extend([
             of_connection.drop(),
             Mark::NONE.matches(rule()).accept(),
+            // The choice of the source address needs this mark, and no routing rule follows it.
+            Mark::LOCAL_EXIT.matches(rule()).accept(),
             Mark::DIRECT.differs(untracked).drop(),
             // VXLAN's outer packet would inherit the mark, and be routed into the tunnel again.
             Mark::NONE.set(rule()),
-        ];
+        ]);
         let keep_source =
             self.families.iter().map(|family| routed(rule()).ip(family.ip).keep_source(family.ip));
-        vec![packet_path::TO_EXIT_NODES.chain(leave), packet_path::KEEP_SOURCE.chain(keep_source.collect())]
+        chains.extend([
+            packet_path::TO_EXIT_NODES.chain(leave),
+            packet_path::KEEP_SOURCE.chain(keep_source.collect()),
+        ]);
+        chains
     }
 
     /// Matches the packets to a route's destination, with one rule per family.
-    fn matches(&self, route: &Route) -> Vec<Rule> {
+    fn matches(&self, route: &Route) -> Vec<(IpFamily, Rule)> {
         let all = match route.to {
             Destination::Network(network) => vec![(IpFamily::of(network.first()), to_network(network))],
             Destination::Default => {
@@ -378,7 +391,7 @@ impl Builder<'_> {
         };
         let without_exceptions = |(ip, rule): (IpFamily, Rule)| {
             let exceptions = route.except.iter().filter(|network| IpFamily::of(network.first()) == ip);
-            exceptions.fold(rule, |rule, &network| differs_network(rule, ip.destination(), network))
+            (ip, exceptions.fold(rule, |rule, &network| differs_network(rule, ip.destination(), network)))
         };
         all.into_iter().map(without_exceptions).collect()
     }
@@ -403,10 +416,6 @@ fn routed(rule: Rule) -> Rule {
 fn to_network(network: Cidr) -> Rule {
     let ip = IpFamily::of(network.first());
     equals_network(rule().ip(ip), ip.destination(), network)
-}
-
-fn to_this_node() -> Rule {
-    rule().equals(Field::DESTINATION_TYPE, RTN_LOCAL.to_ne_bytes())
 }
 
 fn probe_equals(rule: Rule, offset: u32, value: &[u8]) -> Rule {

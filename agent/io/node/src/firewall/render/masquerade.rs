@@ -7,6 +7,7 @@
 //! stays ephemeral, because stateless firewalls accept replies only to those ports.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use weave_nftables::uapi::NF_CT_STATE_INVALID_BIT;
 use weave_nftables::{Chain, Field, IpFamily, Rule, SourcePorts, packet_path};
@@ -41,7 +42,7 @@ pub(super) fn chains(inputs: &SkeletonInputs) -> [Chain; 3] {
     }
     [
         packet_path::MASQUERADE.chain(masquerade),
-        chain(CHOOSE_PORT, port_rules(inputs)),
+        chain(CHOOSE_PORT, port_rules(inputs, None)),
         chain(INVALID_OUT, invalid),
     ]
 }
@@ -88,21 +89,28 @@ fn leaving_packets(inputs: &SkeletonInputs, family: &PodFamily) -> Vec<Rule> {
     rules
 }
 
-fn port_rules(inputs: &SkeletonInputs) -> Vec<Rule> {
+/// Returns the rules that translate to `source`, or without it to the address of the output device.
+pub(super) fn port_rules(inputs: &SkeletonInputs, source: Option<IpAddr>) -> Vec<Rule> {
     let choice = inputs.source_ports;
+    let to_ports = |rule: Rule, first, last| match source {
+        Some(address) => rule.source_nat_to_ports(address, choice, first, last),
+        None => rule.masquerade_to_ports(choice, first, last),
+    };
     let mut rules = Vec::new();
     // A flow must not get an agent's UDP port as its source, because the rules that protect these ports would
     // drop it. The highest range comes first, so each rule needs only a lower bound.
     for (first, last) in port_ranges(&inputs.agent_ports()) {
         let from_range = rule().udp().at_least(SOURCE_PORT, first.to_be_bytes());
-        rules.push(from_range.masquerade_to_ports(choice, first, last));
+        rules.push(to_ports(from_range, first, last));
     }
     // Keep an ephemeral TCP port ephemeral if it is taken.
     if choice == SourcePorts::Keep {
         let from_client = rule().tcp().at_least(SOURCE_PORT, FIRST_CLIENT_PORT.to_be_bytes());
-        rules.push(from_client.masquerade_to_ports(choice, FIRST_CLIENT_PORT, u16::MAX));
+        rules.push(to_ports(from_client, FIRST_CLIENT_PORT, u16::MAX));
     }
-    rules.push(rule().masquerade(choice));
+    rules.push(
+        source.map_or_else(|| rule().masquerade(choice), |address| rule().source_nat_with(address, choice)),
+    );
     rules
 }
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use weave_policy::{Chain, ChainRule, ChainVerdict, Condition, Direction, Elements, Ruleset};
+use weave_proto::Cidr;
 use weave_proto::Ipv6Prefix;
 use weave_proto::local::cni::{HostPorts, PortMapping, PortProtocol};
 use weave_proto::local::migration::{OldNetwork, OldNetworkKind};
@@ -16,6 +17,7 @@ use weave_proto::routes::{ExitNode, Route};
 use weave_reporting::notes::Notes;
 use weave_routes::RouteList;
 use weave_routes::forwarding::{Forwarding, NextHop, Selection};
+use weave_routes::uplink::{Guard, Hop, SourceRule, UplinkRules};
 
 use super::lab::*;
 use crate::host_ports::{HostPortTable, Precedence};
@@ -60,11 +62,25 @@ fn routes() -> RoutesSpec {
     let routes = RouteList::new(vec![served.clone(), route("default", 2)]).unwrap();
     let forwarding = Forwarding {
         pods: [(POD.into(), Some(Selection::new(&routes, Some("shop"))))].into(),
-        hops: vec![NextHop::Local, NextHop::Exit(name(2))],
+        hops: vec![NextHop::Local.into(), NextHop::Exit(name(2)).into()],
         pod_cidrs: node_spec().pod_ranges().collect(),
         routes,
     };
-    RoutesSpec { forwarding, served: vec![served], ..RoutesSpec::default() }
+    let lan = "192.168.7.0/24".parse().unwrap();
+    let uplink =
+        |all, gateway| (all, Hop { device: "eth0".to_owned(), gateway: Some(ip(gateway)), source: None });
+    let uplinks = UplinkRules {
+        lans: Vec::new(),
+        default_hops: vec![uplink(Cidr::ALL_IPV4, "192.168.77.254"), uplink(Cidr::ALL_IPV6, "fe80::1")],
+        guards: vec![(lan, Guard::NotByDefaultRoute)],
+        sources: vec![SourceRule {
+            network: lan,
+            device: "lan0".to_owned(),
+            source: ip("192.168.7.2"),
+            is_preferred: true,
+        }],
+    };
+    RoutesSpec { forwarding, served: vec![served], uplinks, ..RoutesSpec::default() }
 }
 
 /// The pod accepts no connection, and may connect only to a domain name.
