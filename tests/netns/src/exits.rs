@@ -113,8 +113,13 @@ impl Witness {
 
     /// Checks that packets have arrived, and only from these nodes.
     pub fn ensure_only(self, allowed: &[&Host]) -> Result<()> {
+        self.ensure_only_from(&Vec::from_iter(allowed.iter().map(|host| host.address())))
+    }
+
+    /// Checks that packets have arrived, and only from these addresses.
+    pub fn ensure_only_from(self, allowed: &[Ipv4Addr]) -> Result<()> {
         self.0.wait()?;
-        let allowed: BTreeSet<_> = allowed.iter().map(|host| host.address().to_string()).collect();
+        let allowed: BTreeSet<_> = allowed.iter().map(Ipv4Addr::to_string).collect();
         for line in self.0.finish()? {
             // The source follows the description of the frame, and may end with a port.
             let source =
