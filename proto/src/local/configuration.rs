@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use crate::peer::members::{PolicyBundle, PolicyHash};
+pub use crate::peer::query::Author;
 use crate::routes::{Destination, Route};
 
 /// What the member list says about settings, routes and policies.
@@ -77,13 +78,4 @@ impl Edit {
 pub struct Transition {
     pub before: Configuration,
     pub after: Configuration,
-}
-
-/// Who makes a change and why, for the agent's log.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Author {
-    /// The operator's login name.
-    pub user: String,
-    /// The text of `--message`.
-    pub message: Option<String>,
 }

@@ -103,6 +103,15 @@ pub struct SignedQuery {
     pub signature: Signature,
 }
 
+/// Who makes a change and why, for the agents' logs.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Author {
+    /// The operator's login name.
+    pub user: String,
+    /// The text of `--message`.
+    pub message: Option<String>,
+}
+
 /// What agents ask each other.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "query", rename_all = "kebab-case")]
@@ -122,7 +131,11 @@ pub enum Query {
     Version {},
     /// Requests which changes the peer's member list includes, and whether it has applied them. The answer is
     /// `null` if it has no list.
-    Rollout {},
+    Rollout {
+        /// Who has made the change, for the peer's log. The member list has no room for that.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        author: Option<Author>,
+    },
     /// Requests the value of each option, its source, and how to change it. Secrets are left out.
     Settings {},
     /// Requests a test of the paths from the answering peer to others
@@ -197,7 +210,7 @@ impl Query {
             // The labels of a holder take up to 4 KiB.
             Self::Holders { .. } => MIB,
             // The reason why a node cannot apply its policies can have many lines.
-            Self::Rollout {} | Self::Settings {} => 64 * KIB,
+            Self::Rollout { .. } | Self::Settings {} => 64 * KIB,
             // A finding takes up to 230 bytes.
             Self::Check { .. } => 256 * KIB,
             // A workload can have all pods of a node, and each takes about 500 bytes.

@@ -13,7 +13,7 @@ use super::preview::{Preview, Removals};
 use crate::change_args::{ChangeArgs, ReviewArgs};
 use crate::client::{AgentClient, ClientError};
 use crate::error::{CommandError, CommandResult, Exit};
-use crate::members::{Details, Goal, Outcome, wait_for_nodes};
+use crate::members::{Details, Goal, Outcome, Wait, wait};
 use crate::terminal::Terminal;
 
 /// How long a command waits for the nodes. The agents of a large mesh spread their restarts over ten seconds.
@@ -52,6 +52,8 @@ pub(crate) struct Submitted<'a> {
     pub transition: Transition,
     outcome: Outcome,
     is_dry_run: bool,
+    /// `None` unless the edit has changed something.
+    author: Option<Author>,
 }
 
 impl<'a> Mesh<'a> {
@@ -108,6 +110,7 @@ impl<'a> Mesh<'a> {
             Some(_) | None => Ok(()),
         };
 
+        let author = Author { user: login_name(), message: args.message.clone() };
         let outcome = if args.dry_run {
             let error = if is_change {
                 checked.and_then(|()| judge_dry_run(&preview, scope)).err()
@@ -131,12 +134,17 @@ impl<'a> Mesh<'a> {
             // A value that the operator repeats is signed again, so that it wins against a member list that this
             // node lacks. A directory is applied routinely, and must then leave the list alone.
             if is_change || !matches!(scope, Scope::Everything(_)) {
-                let author = Author { user: login_name(), message: args.message.clone() };
-                self.agent.configure(&MembersRequest::Configure { edit, author })?;
+                self.agent.configure(&MembersRequest::Configure { edit, author: author.clone() })?;
             }
             Outcome::changed_if(is_change).with_details(Details::Findings(preview.findings))
         };
-        Ok(Submitted { mesh: self, transition, outcome, is_dry_run: args.dry_run })
+        Ok(Submitted {
+            mesh: self,
+            transition,
+            outcome,
+            is_dry_run: args.dry_run,
+            author: is_change.then_some(author),
+        })
     }
 
     /// Lets the agent check an edit. Settings that contradict each other are a mistake in the command's input.
@@ -164,13 +172,8 @@ impl Submitted<'_> {
             return Ok(self.outcome);
         }
         let Mesh { agent, status, .. } = self.mesh;
-        Ok(self.outcome.with_rollout(wait_for_nodes(
-            agent,
-            status,
-            Goal::Applied,
-            ROLLOUT_TIMEOUT,
-            terminal,
-        )?))
+        let applied = Wait { goal: Goal::Applied, limit: ROLLOUT_TIMEOUT, author: self.author };
+        Ok(self.outcome.with_rollout(wait(agent, status, applied, terminal)?))
     }
 }
 

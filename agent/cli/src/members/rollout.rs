@@ -7,6 +7,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
+use weave_proto::local::configuration::Author;
 use weave_proto::local::control::{PeerAnswer, PeerQuery};
 use weave_proto::local::status::Status;
 use weave_proto::peer::Query;
@@ -45,6 +46,25 @@ pub(crate) fn wait_for_nodes(
     limit: Duration,
     terminal: &mut Terminal<'_>,
 ) -> CommandResult<Rollout> {
+    wait(agent, before, Wait { goal, limit, author: None }, terminal)
+}
+
+/// What a command waits for.
+pub(crate) struct Wait {
+    pub goal: Goal,
+    pub limit: Duration,
+    /// Who has changed the configuration. Each node learns that with the first query that it answers.
+    pub author: Option<Author>,
+}
+
+/// Like [`wait_for_nodes`].
+pub(crate) fn wait(
+    agent: &AgentClient,
+    before: &Status,
+    wait: Wait,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult<Rollout> {
+    let Wait { goal, limit, author } = wait;
     let start = Instant::now();
     let deadline = start + limit;
     let (status, version) = wait_for_own_list(agent, deadline)?;
@@ -54,7 +74,7 @@ pub(crate) fn wait_for_nodes(
     let mut tracker = Tracker::new(goal, version, start, waiting);
 
     loop {
-        tracker.poll(agent, before).inspect_err(|_| terminal.clear_progress())?;
+        tracker.poll(agent, before, author.as_ref()).inspect_err(|_| terminal.clear_progress())?;
         if tracker.waiting.is_empty() || Instant::now() >= deadline {
             break;
         }
@@ -85,8 +105,11 @@ impl Tracker {
     }
 
     /// Asks the awaited nodes once, and updates their states. `before` is the status before the change.
-    fn poll(&mut self, agent: &AgentClient, before: &Status) -> CommandResult {
-        let answers = ask(agent, self.waiting.iter().copied().collect())?;
+    fn poll(&mut self, agent: &AgentClient, before: &Status, author: Option<&Author>) -> CommandResult {
+        let (first, again) =
+            self.waiting.iter().partition(|peer| author.is_some() && self.silent.contains(peer));
+        let mut answers = ask(agent, first, author)?;
+        answers.extend(ask(agent, again, None)?);
         self.silent.retain(|peer| !answers.contains_key(peer));
 
         let has_overdue_nodes = !self.silent.is_empty() && self.start.elapsed() >= SILENCE_TIMEOUT;
@@ -160,7 +183,7 @@ fn request_own_list(agent: &AgentClient) -> CommandResult<Option<(Status, ListVe
     if status.membership.is_none() {
         return Ok(None);
     }
-    let own = ask(agent, vec![status.name])?.remove(&status.name);
+    let own = ask(agent, vec![status.name], None)?.remove(&status.name);
     Ok(own.map(|own| (status, own.version())))
 }
 
@@ -177,10 +200,21 @@ fn unless_restarting<T>(result: Result<T, ClientError>) -> CommandResult<Option<
 ///
 /// No failure of a peer is final, because the change may be restarting its agent. The next poll asks it again,
 /// and [`node_state`] reports it as unconfirmed until then.
-fn ask(agent: &AgentClient, peers: Vec<PeerName>) -> CommandResult<BTreeMap<PeerName, ListProgress>> {
+fn ask(
+    agent: &AgentClient,
+    peers: Vec<PeerName>,
+    author: Option<&Author>,
+) -> CommandResult<BTreeMap<PeerName, ListProgress>> {
     let mut answers = BTreeMap::new();
-    let query =
-        PeerQuery { peers, query: Query::Rollout {}, timeout: QUERY_TIMEOUT, parallel: PARALLEL_QUERIES };
+    if peers.is_empty() {
+        return Ok(answers);
+    }
+    let query = PeerQuery {
+        peers,
+        query: Query::Rollout { author: author.cloned() },
+        timeout: QUERY_TIMEOUT,
+        parallel: PARALLEL_QUERIES,
+    };
     let asked = agent.ask(query, |PeerAnswer { peer, result }| {
         if let Ok(Ok(progress)) = result.map(serde_json::from_value) {
             answers.insert(peer, progress);

@@ -154,7 +154,7 @@ impl FakeAgent {
                 let firewall = Some(FirewallCheck::default());
                 serde_json::to_value(CheckReport { tested, firewall, ..CheckReport::default() }).unwrap()
             }
-            (Query::Rollout {}, _) => {
+            (Query::Rollout { .. }, _) => {
                 let progress = ListProgress {
                     admin_key: PeerKey([0; 32]),
                     seen: SeenStamps::default(),

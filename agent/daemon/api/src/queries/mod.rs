@@ -36,6 +36,7 @@ use weave_os::task::{self, Task};
 use weave_os::time::unix_time;
 use weave_peer::MeshTrust;
 use weave_proto::PeerName;
+use weave_proto::local::configuration::Author;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::status::{NodeStatus, RouteStatus, Status};
 use weave_proto::peer::Query;
@@ -136,6 +137,20 @@ impl Responder {
         })
     }
 
+    /// Logs who has changed the configuration, if the admin node says so. That node has logged it already.
+    fn log_author(&self, from: PeerName, Author { user, message }: &Author) {
+        let admin = self.members.borrow().list.as_ref().map(|list| list.admin_node.value);
+        if admin == Some(from) && from != self.status.borrow().name {
+            // The field cannot be called `message`, which is the text of the entry.
+            let comment = message.as_deref().map(render::clean);
+            tracing::info!(
+                user = render::clean(user),
+                comment,
+                "the admin node has changed the configuration"
+            );
+        }
+    }
+
     /// Returns this node's containers that have this name or ID.
     async fn find_containers(&self, container: String) -> Vec<FoundContainer> {
         let status = complete_status(&self.status).await;
@@ -171,7 +186,10 @@ impl Responder {
                     Deployment::of_this_node(),
                 ))
             }
-            Query::Rollout {} => to_json(&self.list_progress()),
+            Query::Rollout { author } => {
+                author.inspect(|author| self.log_author(from, author));
+                to_json(&self.list_progress())
+            }
             Query::Check { peers, only } => {
                 // The command asks for the state of the routes next.
                 let (report, ()) = tokio::join!(self.checker.check(peers, &only), self.exits.retest());

@@ -105,6 +105,10 @@ fn pipeline_of_the_page_checks_applies_and_reverts() {
             entry.contains("user=alice") && entry.ends_with(r#" Bob: Route \"billing\" via hub""#),
             "{entry}"
         );
+        let log = hub.log();
+        let names_author =
+            |line: &str| line.contains("changed the configuration") && line.contains("user=alice");
+        ensure!(log.lines().any(|line| names_author(line) && line.contains("Bob: Route")), "{log}");
         run(&admin, "weave apply mesh/ --dry-run", 0)?;
 
         git("revert --no-edit HEAD")?;
