@@ -47,7 +47,8 @@ pub struct HostRoute {
     pub kind: HostRouteKind,
     /// Several for a multipath route.
     pub hops: Vec<Hop>,
-    pub has_carrier: bool,
+    /// Whether its device has a carrier, and forwards the replies.
+    pub is_working: bool,
     /// The route's `src`.
     pub preferred_source: Option<IpAddr>,
 }
@@ -113,7 +114,7 @@ pub struct SurveyInputs<'a> {
     pub routes: &'a [Route],
     /// One for each family that pods have.
     pub pod_cidrs: &'a [Cidr],
-    /// The destinations of the node's own routes.
+    /// The destinations of the node's own routes and routing rules.
     pub known: &'a BTreeSet<Cidr>,
     /// [`Survey::remembered`] of the last survey.
     pub remembered: &'a Remembered,
@@ -169,7 +170,7 @@ impl Survey {
             let Some((sample, route)) = look_up_part(network, &boundaries, &mut look_up) else { continue };
             let default =
                 defaults.iter().find(|all| all.network.contains(sample)).and_then(|all| all.route.as_ref());
-            let way = way_to(inputs, sample, route.as_ref(), default);
+            let way = way_to(inputs, network, sample, route.as_ref(), default);
             // A route that is not among the known ones says nothing about the rest of the part.
             let network = route.as_ref().map_or(network, |route| narrower(network, route.network));
             parts.push(Part { network, sample, route, way });
@@ -235,11 +236,16 @@ impl HostRoute {
 
 impl Part {
     fn working_route(&self) -> Option<&HostRoute> {
-        self.route.as_ref().filter(|route| route.has_carrier && !matches!(self.way, Way::Lost(_)))
+        self.route.as_ref().filter(|route| route.is_working && !matches!(self.way, Way::Lost(_)))
     }
 
     const fn is_whole_family(&self) -> bool {
         self.network.prefix() == 0
+    }
+
+    /// Returns the network by which the report about `to` names this part, if the node has a route to `routed`.
+    fn listed_network(&self, to: Destination, routed: Cidr) -> Cidr {
+        to.network().map_or(self.network, |destination| narrower(destination, routed))
     }
 
     /// Returns each device with its source address.
@@ -258,7 +264,7 @@ fn default_part(
     let samples = PUBLIC_SAMPLES.into_iter().filter(|&sample| all.contains(sample));
     let route = samples.filter_map(look_up).min_by_key(|route| route.network.prefix());
     let way = match &route {
-        Some(route) if route.has_carrier => Way::Own(all),
+        Some(route) if route.is_working => Way::Own(all),
         Some(_) => Way::Lost(all),
         None if inputs.remembered.contains_key(&all) => Way::Lost(all),
         None => Way::Common,
@@ -309,6 +315,7 @@ fn look_up_part(
 
 fn way_to(
     inputs: SurveyInputs<'_>,
+    part: Cidr,
     sample: IpAddr,
     route: Option<&HostRoute>,
     default: Option<&HostRoute>,
@@ -329,8 +336,8 @@ fn way_to(
         HostRouteKind::Guests | HostRouteKind::Network => {}
     }
     let is_default = route.follows(default);
-    // A routing rule can lead a destination to a table that has only a default route.
-    let network = if route.is_default() && !is_default { destination } else { route.network };
+    // A routing rule can lead a part to a table that has only a default route.
+    let network = if route.is_default() && !is_default { part } else { route.network };
     // A route for the network itself is meant for it, wherever it leads. A wider one only covers it by chance, unless it
     // has taken its place on the same device.
     if let Some((&former, device)) = remembered
@@ -339,7 +346,7 @@ fn way_to(
     {
         return Way::Lost(former);
     }
-    match (is_default, route.has_carrier) {
+    match (is_default, route.is_working) {
         (true, _) => Way::Common,
         (false, true) => Way::Own(network),
         (false, false) => Way::Lost(network),
@@ -431,23 +438,21 @@ fn report(inputs: SurveyInputs<'_>, to: Destination, parts: &[Part]) -> ExitRepo
     let mut report = ExitReport { network: to.network(), ..ExitReport::default() };
     let mut has_own_way = false;
     for part in parts.iter().rev().filter(is_listed) {
-        let within =
-            |network| to.network().map_or(part.network, |destination| narrower(destination, network));
         match part.way {
-            Way::Lost(network) if !report.lost.contains(&within(network)) => {
-                report.lost.push(within(network))
-            }
+            Way::Lost(network) => report.lost.push(part.listed_network(to, network)),
             Way::Own(_) => has_own_way = true,
-            Way::Lost(_) | Way::Common => {}
+            Way::Common => {}
         }
         let Some(route) = part.working_route() else { continue };
-        let is_exempt = inputs.no_masquerade.iter().any(|network| network.includes(within(route.network)));
+        let network = part.listed_network(to, if let Way::Own(own) = part.way { own } else { route.network });
+        let is_exempt = inputs.no_masquerade.iter().any(|exempt| exempt.includes(network));
         for (device, source) in part.exits() {
             let uplink = Uplink {
-                network: within(route.network),
+                network,
                 device: device.to_owned(),
                 source: source.filter(|_| !is_exempt),
-                is_by_default_route: route.is_default(),
+                is_by_default_route: route.is_default()
+                    && (part.is_whole_family() || part.way == Way::Common),
             };
             if !report.uplinks.contains(&uplink) {
                 report.uplinks.push(uplink);
@@ -464,6 +469,7 @@ fn report(inputs: SurveyInputs<'_>, to: Destination, parts: &[Part]) -> ExitRepo
     report.uplinks.sort_by_key(|uplink| (uplink.network.prefix(), uplink.network));
     report.uplinks.truncate(MAX_LISTED_NETWORKS);
     report.lost.sort();
+    report.lost.dedup();
     report.lost.truncate(MAX_LISTED_NETWORKS);
     report
 }

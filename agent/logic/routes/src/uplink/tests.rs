@@ -29,7 +29,7 @@ fn host_route(text: &str) -> HostRoute {
         table: value("table=").map_or(254, |table| table.parse().unwrap()),
         kind: if device == "docker0" { HostRouteKind::Guests } else { HostRouteKind::Network },
         hops: vec![Hop { device: device.to_owned(), gateway: address("via="), source: Some(own) }],
-        has_carrier: !words.contains(&"down"),
+        is_working: !words.contains(&"down"),
         preferred_source: address("src="),
     }
 }

@@ -17,7 +17,7 @@ use weave_netns::{Host, eventually, run_in_lab};
 
 use super::{INTERVAL, IPV6};
 
-/// A route that is wider than the LAN, and contains the pod CIDR of no lab.
+/// A route that is wider than the LAN.
 const WIDE: &str = "192.168.6.0/23";
 
 fn wait_output(host: &Host, line: &str, text: &str) -> Result<()> {
@@ -64,7 +64,11 @@ fn lost_lan_never_leads_to_the_default_gateway_even_after_a_reboot() {
         ensure!(leaked.is_empty(), "{leaked:?}");
 
         hub1.ns()?.ip(&format!("route add 192.168.7.0/24 via {GATEWAY}"))?;
-        a.wait_route(WIDE, Some("hub2"), &["ready", "ready"])
+        a.wait_route(WIDE, Some("hub2"), &["ready", "ready"])?;
+
+        // Without forwarding on its device, an exit node drops the replies.
+        hub2.ns()?.sysctl("net.ipv4.conf.office.forwarding", "0")?;
+        a.wait_route(WIDE, Some("hub1"), &["ready", "not_serving"])
     });
 }
 
@@ -127,13 +131,16 @@ fn exit_sends_with_the_source_of_its_route_and_reports_a_change() {
         a.resume()?;
         wait_output(a, "route list", &change)?;
 
-        node.ip(&format!("route add {} via {GATEWAY} src {special}", PARTNER.ip()))?;
+        node.ip_batch(&format!(
+            "route add default via {GATEWAY} src {special} table 100\nrule add to {} lookup 100\n",
+            PARTNER.ip()
+        ))?;
         wait_source(pod.ns(), PARTNER, special)?;
         wait_output(a, "route list", &special.to_string())?;
 
         // An open flow does not keep an address that the node has lost.
         node.ip_batch(&format!(
-            "route replace default via {GATEWAY}\naddr del {floating}/32 dev {UPLINK}\naddr del {special}/32 dev {UPLINK}\n"
+            "route flush table 100\nroute replace default via {GATEWAY}\naddr del {floating}/32 dev {UPLINK}\naddr del {special}/32 dev {UPLINK}\n"
         ))?;
         wait_source(pod.ns(), PARTNER, hub1.address())?;
         flow.wait_echoes(25)?;

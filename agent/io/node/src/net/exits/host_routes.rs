@@ -7,8 +7,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 
-use netlink_packet_route::RouteNetlinkMessage::{GetRoute, NewRoute};
+use netlink_packet_route::RouteNetlinkMessage::{GetRoute, GetRule, NewRoute};
 use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteMessage, RouteNextHopFlags, RouteType};
+use netlink_packet_route::rule::RuleMessage;
 use rustix::io::Errno;
 use rustix::net::netdevice::index_to_name;
 use weave_kernel::names::{TUN, VXLAN, VXLAN6, is_own_device};
@@ -18,16 +19,17 @@ use weave_nftables::IpFamily;
 use weave_nftables::packet_path::{CLOSED_NODE_MARK, POLICY_MARK};
 use weave_proto::addr::family_bits;
 use weave_proto::{Cidr, Names};
-use weave_routes::uplink::{Hop, HostRoute, HostRouteKind, KnownNetworks};
+use weave_routes::uplink::{Hop, HostRoute, HostRouteKind, KnownNetworks, RouteOrigin};
 
 use crate::firewall::render::exits::Mark;
 use crate::net::observe::RouteAttributes;
+use crate::net::sysctl::{self, DISABLED, FORWARDING, SysctlKey, Sysctls};
 use crate::net::{listings, own, raw, runtime_bridges};
 
 /// With this mark, the agent's own routing rules let a packet pass.
 const ADMITTED: u32 = Mark::DIRECT.bits() | CLOSED_NODE_MARK.mask | POLICY_MARK.mask;
 
-/// Adds the destinations of other programs' routes in all tables to `known`.
+/// Adds the destinations of other programs' routes in all tables, and of all routing rules, to `known`.
 ///
 /// # Errors
 /// Returns an error if the kernel does not list them.
@@ -40,6 +42,19 @@ pub fn list_networks(known: &mut KnownNetworks) -> Result<(), KernelError> {
             known.borrow_mut().note(raw::route_destination(payload)?, raw::foreign_route_origin(payload)?);
             None::<()>
         })?;
+        let mut request = RuleMessage::default();
+        request.header.family = listings::address_family(family);
+        // A rule has its destination where a route has it.
+        let destinations = match rtnetlink
+            .list_with("routing rules", GetRule(request), |_, rule| raw::route_destination(rule))
+        {
+            // The kernel lacks the family.
+            Err(error) if error.errno() == Some(Errno::AFNOSUPPORT) => Vec::new(),
+            listed => listed?,
+        };
+        for network in destinations {
+            known.borrow_mut().note(network, RouteOrigin::Static);
+        }
     }
     Ok(())
 }
@@ -112,8 +127,13 @@ impl RouteLookup {
         let Some(network) = destination else { return Ok(None) };
 
         let mut next_hops = next_hops(&message, gateway);
-        let has_carrier = next_hops.iter().any(|hop| hop.has_carrier);
-        next_hops.retain(|hop| hop.has_carrier == has_carrier);
+        if to.is_ipv4() && message.header.kind == RouteType::Unicast {
+            for hop in &mut next_hops {
+                hop.is_working &= self.forwards_replies(hop.index)?;
+            }
+        }
+        let is_working = next_hops.iter().any(|hop| hop.is_working);
+        next_hops.retain(|hop| hop.is_working == is_working);
         let mut hops = Vec::new();
         for NextHop { index, gateway, .. } in next_hops {
             // A device without a name has just been deleted.
@@ -131,7 +151,14 @@ impl RouteLookup {
             RouteType::Unicast => HostRouteKind::Network,
             _ => return Ok(None),
         };
-        Ok(Some(HostRoute { network, table, kind, hops, has_carrier, preferred_source: source }))
+        Ok(Some(HostRoute { network, table, kind, hops, is_working, preferred_source: source }))
+    }
+
+    /// Returns whether the kernel forwards the IPv4 packets that arrive by a device. Each device has its own switch.
+    fn forwards_replies(&self, index: u32) -> io::Result<bool> {
+        let Ok(device) = index_to_name(&self.rtnetlink, index) else { return Ok(false) };
+        let key = SysctlKey::for_device(IpFamily::V4, &device, FORWARDING);
+        Ok(Sysctls::new(sysctl::ROOT.as_ref()).read(key.path())?.is_some_and(|value| value != DISABLED))
     }
 
     /// Returns the source address of the node's own packets that leave by a device.
@@ -162,13 +189,13 @@ fn request_for(to: IpAddr) -> io::Result<RouteMessage> {
 struct NextHop {
     index: u32,
     gateway: Option<IpAddr>,
-    has_carrier: bool,
+    is_working: bool,
 }
 
 /// `gateway` is that of a route with a single next hop.
 fn next_hops(route: &RouteMessage, gateway: Option<IpAddr>) -> Vec<NextHop> {
-    let has_carrier = !route.header.flags.intersects(RouteFlags::Linkdown | RouteFlags::Dead);
-    let mut all = Vec::from_iter(output_index_of(route).map(|index| NextHop { index, gateway, has_carrier }));
+    let is_working = !route.header.flags.intersects(RouteFlags::Linkdown | RouteFlags::Dead);
+    let mut all = Vec::from_iter(output_index_of(route).map(|index| NextHop { index, gateway, is_working }));
     for attribute in &route.attributes {
         let RouteAttribute::MultiPath(hops) = attribute else { continue };
         all.extend(hops.iter().map(|hop| NextHop {
@@ -177,7 +204,7 @@ fn next_hops(route: &RouteMessage, gateway: Option<IpAddr>) -> Vec<NextHop> {
                 RouteAttribute::Gateway(address) => ip_of(address),
                 _ => None,
             }),
-            has_carrier: !hop.flags.intersects(RouteNextHopFlags::Linkdown | RouteNextHopFlags::Dead),
+            is_working: !hop.flags.intersects(RouteNextHopFlags::Linkdown | RouteNextHopFlags::Dead),
         }));
     }
     all

@@ -1,20 +1,21 @@
-//! Watches the devices, addresses, routes and routing rules of other programs, on which an exit node's uplinks depend.
+//! Watches the devices, addresses, routes, routing rules and settings of other programs, on which an exit node's uplinks depend.
 
 use netlink_sys::protocols::NETLINK_ROUTE;
 use weave_kernel::KernelError;
 use weave_kernel::netlink::Header;
 use weave_kernel::uapi::*;
 use weave_proto::Names;
-use weave_routes::uplink::KnownNetworks;
+use weave_routes::uplink::{KnownNetworks, RouteOrigin};
 
 use super::subscription::Subscription;
 use crate::net::raw;
 
-const GROUPS: [u32; 7] = [
+const GROUPS: [u32; 8] = [
     RTNLGRP_LINK,
     RTNLGRP_IPV4_IFADDR,
     RTNLGRP_IPV4_ROUTE,
     RTNLGRP_IPV4_RULE,
+    RTNLGRP_IPV4_NETCONF,
     RTNLGRP_IPV6_IFADDR,
     RTNLGRP_IPV6_ROUTE,
     RTNLGRP_IPV6_RULE,
@@ -62,7 +63,14 @@ fn is_relevant(names: &Names, known: &mut KnownNetworks, header: Header, payload
         RTM_NEWLINK | RTM_DELLINK => {
             !raw::device_name(payload).is_some_and(|name| name == names.bridge || names.is_port(name))
         }
-        RTM_NEWADDR | RTM_DELADDR | RTM_NEWRULE | RTM_DELRULE => true,
+        RTM_NEWRULE => {
+            // A rule has its destination where a route has it.
+            if let Some(network) = raw::route_destination(payload) {
+                known.note(network, RouteOrigin::Static);
+            }
+            true
+        }
+        RTM_NEWADDR | RTM_DELADDR | RTM_DELRULE | RTM_NEWNETCONF => true,
         _ => false,
     }
 }
