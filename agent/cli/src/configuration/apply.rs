@@ -28,7 +28,7 @@ The command shows the difference, what it opens, which flows of the flow log it 
 would restart. Then it asks. The change is made as a whole, and only if no other command has changed the mesh since the preview.
 
 The exit status is 1 if a node cannot apply the change, and 4 if a connected node is late. That of a dry run is 0 if nothing would \
-change, 1 if the policies would deny a flow of the log, and otherwise 7.";
+change, 1 if the policies would deny a flow of the log, 4 if a node has not sent its log for that test, and otherwise 7.";
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:

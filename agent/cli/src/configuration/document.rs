@@ -29,7 +29,7 @@ pub(super) enum DocumentError {
     Empty,
     #[error("line {0}: {1}")]
     Line(u64, String),
-    #[error(transparent)]
+    #[error("{}", .0.render_with_formatter(&serde_saphyr::UserMessageFormatter))]
     Syntax(#[from] Box<serde_saphyr::Error>),
 }
 

@@ -23,7 +23,7 @@ use crate::terminal::Terminal;
 /// The most nodes that a line names.
 const MAX_NAMED: usize = 50;
 
-/// Whether the removal of a policy is an opening.
+/// Whether the removal of a policy is an opening, and with it a rule for containers that do not run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Removals {
     /// It always is, because the policy may protect containers that do not run now.
@@ -81,7 +81,7 @@ impl<'a> Preview<'a> {
             terminal.print_notes(comparison.notes());
             self.findings.openings.extend(comparison.openings());
             if removals == Removals::Open {
-                self.findings.openings.extend(comparison.removals());
+                self.findings.openings.extend(comparison.future_openings());
             }
         }
         lines.extend(self.findings.openings.iter().map(|opening| format!("open   {opening}")));
@@ -95,6 +95,7 @@ impl<'a> Preview<'a> {
         if let Some(comparison) = &comparison {
             let effects = comparison.try_out(self.agent, self.status, since, terminal)?;
             self.findings.denied = effects.denied_flows();
+            self.findings.unanswered.clone_from(&effects.unanswered);
             self.effects = Some(effects);
         }
         terminal.print_interim(&match self.findings.restarts.as_slice() {
@@ -116,6 +117,7 @@ impl<'a> Preview<'a> {
     fn show_rerouted_flows(&mut self, terminal: &mut Terminal<'_>) -> CommandResult {
         let report = gather(self.agent, &FlowFilter::default(), None, terminal)?.by_workload();
         terminal.print_notes(report.warnings());
+        self.findings.unanswered = report.unanswered();
         let rerouted = rerouting::flows(&report.flows, self.transition);
         if !rerouted.is_empty() {
             terminal.print_interim(&lay_out(&rerouting::table(&rerouted), terminal.screen()));
@@ -136,6 +138,11 @@ impl<'a> Preview<'a> {
         Err(CommandError::failed(
             "the change would open what is named above, and --fail-on-opening forbids that",
         ))
+    }
+
+    /// Returns whether new policies could not be tried on the flows of some nodes.
+    pub(super) fn lacks_flows(&self) -> bool {
+        self.effects.as_ref().is_some_and(|effects| !effects.unanswered.is_empty())
     }
 
     /// Returns an error if new policies would break something, or if that is uncertain.

@@ -182,7 +182,7 @@ fn judge_dry_run(preview: &Preview<'_>, scope: Scope<'_>) -> CommandResult {
     match (preview.judge_policies(), scope) {
         // The exit status of `weave policy apply` says whether the policies are safe.
         (verdict, Scope::Policies(_)) => verdict,
-        (Err(error), _) if error.exit() == Exit::Failed => Err(error),
+        (Err(error), _) if error.exit() == Exit::Failed || preview.lacks_flows() => Err(error),
         // The preview has shown the doubts, which are common for an application that does not run yet.
         (Ok(()) | Err(_), _) => Err(CommandError::Printed(Exit::WouldChange)),
     }

@@ -21,4 +21,4 @@ pub(super) use outcome::{
     AffectedContainer, Change, Details, Findings, Outcome, PolicyWithoutContainers, RemovedObjects,
     ReroutedFlow, UnselectedContainer, report,
 };
-pub(super) use rollout::{Goal, Wait, wait, wait_for_nodes};
+pub(super) use rollout::{Goal, Wait, wait};

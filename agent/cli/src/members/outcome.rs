@@ -73,6 +73,8 @@ pub(crate) struct Findings {
     /// The nodes whose agents restart.
     pub restarts: Vec<String>,
     pub selects_nothing: Vec<PolicyWithoutContainers>,
+    /// The nodes that have not sent their flow log.
+    pub unanswered: Vec<String>,
 }
 
 /// A flow of the log that new routes send another way. `old` and `new` are the exit nodes, if it has any.

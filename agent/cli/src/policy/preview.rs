@@ -8,7 +8,7 @@ mod lints;
 use std::collections::BTreeSet;
 
 use weave_policy::{ClusterState, NodeNaming};
-use weave_policy_advice::{Trial, openings};
+use weave_policy_advice::{Trial, openings, policies_for_future_pods};
 use weave_proto::local::control::PodSelection;
 use weave_proto::local::status::Status;
 use weave_settings::values::Since;
@@ -76,10 +76,13 @@ impl Comparison {
         openings(&self.before, &self.after).iter().map(ToString::to_string).collect()
     }
 
-    /// Returns one sentence for each removed policy.
-    pub(crate) fn removals(&self) -> impl Iterator<Item = String> {
+    /// Returns one sentence for each opening that only containers which do not run now may notice: a removed policy, or
+    /// a rule for them.
+    pub(crate) fn future_openings(&self) -> impl Iterator<Item = String> {
         let removed = self.before.policies.iter().filter(|(name, _)| !self.after.policies.contains_key(name));
-        removed.map(|(_, policy)| format!("{policy} no longer applies"))
+        let widened = policies_for_future_pods(&self.before, &self.after).into_iter();
+        let widened = widened.map(|policy| format!("{policy} admits more containers, which do not run now"));
+        removed.map(|(_, policy)| format!("{policy} no longer applies")).chain(widened)
     }
 
     /// Warns of the new policies that select nothing, and returns them. This must come after all notes, where it
@@ -103,7 +106,7 @@ impl Comparison {
         since: Option<Since>,
         terminal: &mut Terminal<'_>,
     ) -> CommandResult<Effects> {
-        let mut effects = Effects { isolates_unlabelled: false, trial: None };
+        let mut effects = Effects { isolates_unlabelled: false, trial: None, unanswered: Vec::new() };
         if !self.manifests.policies.is_empty() {
             let reports = MemberReports::request(agent, status)?;
             terminal.print_notes(reports.notes());
@@ -128,7 +131,7 @@ impl Comparison {
         let trial = Trial::of_replacement(&report, &cluster, &self.manifests);
         terminal.print_notes(&trial.notes);
         terminal.print_interim(&trial_text(&trial, &report, "These policies", terminal.screen()));
-        Ok(Effects { trial: Some(trial), ..effects })
+        Ok(Effects { trial: Some(trial), unanswered: report.unanswered(), ..effects })
     }
 }
 
@@ -139,6 +142,8 @@ pub(crate) struct Effects {
     isolates_unlabelled: bool,
     /// `None` if no node has sent its flow log.
     trial: Option<Trial>,
+    /// The nodes whose flows were not tried.
+    pub unanswered: Vec<String>,
 }
 
 impl Effects {

@@ -98,6 +98,15 @@ impl FlowReport {
         self.gaps.iter().all(|gap| gap.kind == GapKind::PendingNames)
     }
 
+    /// Returns the nodes that have not answered.
+    pub fn unanswered(&self) -> Vec<String> {
+        self.gaps
+            .iter()
+            .filter(|gap| gap.kind == GapKind::NoAnswer)
+            .filter_map(|gap| gap.node.clone())
+            .collect()
+    }
+
     /// Replaces each container by its workload, and sums the flows that are equal then.
     #[must_use]
     pub fn by_workload(self) -> Self {

@@ -26,7 +26,7 @@ mod unmatched;
 
 pub use cluster::{Cluster, ProbePorts};
 pub use host_network::host_network_notes;
-pub use openings::{Opening, openings};
+pub use openings::{Opening, openings, policies_for_future_pods};
 pub use replay::{Denial, FlowName, Replay, replay};
 pub use suggest::{Doubt, Mark, Suggestion, suggest};
 pub use trial::{Outcome, Trial};

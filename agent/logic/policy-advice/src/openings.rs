@@ -8,8 +8,8 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 
 use weave_policy::{
-    ClusterState, Connection, Direction, Endpoint, Peer, Pod, Policy, PortMatch, PortRange, Protocol,
-    evaluate,
+    Action, ClusterState, Connection, Direction, Endpoint, Peer, Pod, Policy, PortMatch, PortRange, Protocol,
+    Rule, evaluate,
 };
 use weave_proto::text::abridged;
 
@@ -66,6 +66,36 @@ pub fn openings<'a>(before: &'a ClusterState, after: &'a ClusterState) -> Vec<Op
         }
     }
     found.extend(change.unchecked_policies());
+    found
+}
+
+/// Returns the policies with a new rule that admits pods which do not run, to or from an isolated pod that does.
+/// [`openings`] has no example on which it could try such a rule.
+pub fn policies_for_future_pods<'a>(before: &'a ClusterState, after: &'a ClusterState) -> Vec<&'a Policy> {
+    let has_no_pod = |peer: &&Peer| matches!(peer, Peer::Pods(selector) if !after.pods.values().any(|pod| after.selects(selector, pod)));
+    let mut found = Vec::new();
+    for pod in after.pods.values() {
+        for direction in [Direction::Ingress, Direction::Egress] {
+            let old = before.policies_of(pod, direction);
+            let is_admitted = |peer: &Peer, rule: &Rule| {
+                old.iter().flat_map(|policy| policy.rules(direction)).flatten().any(|old| {
+                    old.action == rule.action
+                        && old.peers.as_ref().is_none_or(|peers| peers.contains(peer))
+                        && (old.ports.is_none() || old.ports == rule.ports)
+                })
+            };
+            let opens = |rule: &Rule| {
+                rule.action != Action::Deny
+                    && rule.peers.iter().flatten().filter(has_no_pod).any(|peer| !is_admitted(peer, rule))
+            };
+            for policy in after.policies_of(pod, direction) {
+                let is_new = !old.is_empty() && !old.contains(&policy) && !found.contains(&policy);
+                if is_new && policy.rules(direction).into_iter().flatten().any(opens) {
+                    found.push(policy);
+                }
+            }
+        }
+    }
     found
 }
 

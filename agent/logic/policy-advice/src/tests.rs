@@ -95,6 +95,26 @@ fn rule_with_a_named_port_is_an_opening() {
 }
 
 #[test]
+fn new_rule_for_pods_that_do_not_run_is_found() {
+    let db = pod("shop/db", "app=db");
+    let admitting = |apps: &[&str]| {
+        let peers = Vec::from_iter(
+            apps.iter().map(|app| format!("{{podSelector: {{matchLabels: {{app: {app}}}}}}}")),
+        );
+        let spec = format!("{{podSelector: {{}}, ingress: [{{from: [{}]}}]}}", peers.join(", "));
+        state(&[&db], &[&format!("{{metadata: {{name: db, namespace: shop}}, spec: {spec}}}")])
+    };
+    let (one, both) = (admitting(&["job"]), admitting(&["job", "guest"]));
+    assert!(crate::openings(&one, &both).is_empty());
+    assert_eq!(crate::policies_for_future_pods(&one, &both).len(), 1);
+    assert!(crate::policies_for_future_pods(&both, &one).is_empty());
+    assert!(
+        crate::policies_for_future_pods(&state(&[&db], &[""; 0]), &both).is_empty(),
+        "it was open before"
+    );
+}
+
+#[test]
 fn host_behind_a_gateway_is_not_judged_by_its_address() {
     let db = pod("shop/db", "app=db");
     let routed = End::Outside {

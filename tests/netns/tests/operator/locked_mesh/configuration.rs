@@ -114,7 +114,15 @@ fn pipeline_of_the_page_checks_applies_and_reverts() {
         git("revert --no-edit HEAD")?;
         run(&admin, check, 1)?;
         run(&admin, "weave apply mesh/ --yes", 0)?;
-        ensure_leaves_by(&admin)
+        ensure_leaves_by(&admin)?;
+
+        // A policy cannot be tried on the flows of a node that is off.
+        hub.power_off()?;
+        fs::create_dir_all(admin.folder().join("mesh/policies"))?;
+        fs::write(admin.folder().join("mesh/policies/closed.yaml"), policy("blog"))?;
+        let found = run(&admin, "weave apply mesh/ --dry-run --json 2>/dev/null", 4)?;
+        ensure!(found.parse::<Value>()?["unanswered"][0] == "hub", "{found}");
+        Ok(())
     });
 }
 
