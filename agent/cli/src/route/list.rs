@@ -1,6 +1,6 @@
 //! `weave route list`: shows the routes as this node applies them, and where their traffic leaves each exit node.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use weave_proto::Cidr;
 use weave_proto::local::status::{RouteStatus, Status};
@@ -49,20 +49,30 @@ pub(super) fn list(status: &Status, output: JsonArgs, terminal: &mut Terminal<'_
     Ok(())
 }
 
-/// Returns a row for each network that an exit node reaches. `None` if none has reported any.
+/// Returns a row for each way out of an exit node, and its networks if a node has several ways for one IP family.
+/// `None` if no exit node has reported any.
 fn uplink_table(routes: &[RouteStatus]) -> Option<Table> {
-    let mut rows = BTreeSet::new();
+    let mut ways = BTreeMap::<_, BTreeSet<Cidr>>::new();
     for exit in routes.iter().flat_map(|state| &state.exits) {
-        rows.extend(
-            exit.uplinks.iter().map(|uplink| (&exit.node, uplink.network, &uplink.device, uplink.source)),
-        );
+        for uplink in &exit.uplinks {
+            let way = (&exit.node, uplink.network.first().is_ipv6(), &uplink.device, uplink.source);
+            ways.entry(way).or_default().insert(uplink.network);
+        }
     }
-    rows.first()?;
+    if ways.is_empty() {
+        return None;
+    }
+    let families = BTreeSet::from_iter(ways.keys().map(|&(node, is_ipv6, ..)| (node, is_ipv6)));
+    let shows_networks = families.len() < ways.len();
+
     let mut table = Table::default();
-    table.row(["EXIT NODE", "TO", "DEVICE", "SOURCE ADDRESS"].map(str::to_owned));
-    for (node, network, device, source) in rows {
+    let headings =
+        ["EXIT NODE", "DEVICE", "SOURCE ADDRESS"].into_iter().chain(shows_networks.then_some("TO"));
+    table.row(headings.map(str::to_owned));
+    for ((node, _, device, source), networks) in ways {
         let source = source.map_or_else(|| "the container's".to_owned(), |source| source.to_string());
-        table.row([node.clone(), network.to_string(), device.clone(), source]);
+        let networks = shows_networks.then(|| abridged(networks, MAX_NAMED));
+        table.row([node.clone(), device.clone(), source].into_iter().chain(networks));
     }
     Some(table)
 }

@@ -137,6 +137,7 @@ fn exit_sends_with_the_source_of_its_route_and_reports_a_change() {
         ))?;
         wait_source(pod.ns(), PARTNER, special)?;
         wait_output(a, "route list", &special.to_string())?;
+        wait_output(a, "route list", &PARTNER.ip().to_string())?;
 
         // An open flow does not keep an address that the node has lost.
         node.ip_batch(&format!(
