@@ -57,8 +57,12 @@ fn workload(metadata: &ObjectMeta, pod_name: &str) -> WorkloadRef {
     }
 }
 
-/// Returns the valid addresses of `podIPs`, and that of `podIP` if the list lacks it.
+/// Returns the valid addresses of `podIPs`, and that of `podIP` if the list lacks it. A pod without a sandbox has
+/// none, because its last ones are free for other pods.
 fn pod_addresses(status: &v1::PodStatus) -> Vec<IpAddr> {
+    if status.lacks_sandbox() {
+        return Vec::new();
+    }
     let listed = status.pod_ips.iter().flatten();
     let mut addresses: Vec<IpAddr> = listed.filter_map(|address| address.ip.parse().ok()).collect();
     if let Some(text) = &status.pod_ip

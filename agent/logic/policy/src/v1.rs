@@ -89,6 +89,7 @@ pub struct PodStatus {
     pub pod_ips: Option<Vec<PodIp>>,
     #[serde(rename = "containerStatuses")]
     pub container_statuses: Option<Vec<ContainerStatus>>,
+    pub conditions: Option<Vec<PodCondition>>,
 }
 
 impl PodStatus {
@@ -96,6 +97,22 @@ impl PodStatus {
     pub fn is_finished(&self) -> bool {
         matches!(self.phase.as_deref(), Some("Succeeded" | "Failed"))
     }
+
+    /// Returns whether the kubelet reports that the pod has no working sandbox, which it does since Kubernetes 1.29.
+    /// The status keeps the addresses of a lost sandbox until there is a new one.
+    pub fn lacks_sandbox(&self) -> bool {
+        self.conditions.iter().flatten().any(|condition| {
+            condition.kind.as_deref() == Some("PodReadyToStartContainers")
+                && condition.status.as_deref() == Some("False")
+        })
+    }
+}
+
+#[derive(Debug, Clone, PartialEq, Deserialize)]
+pub struct PodCondition {
+    #[serde(rename = "type")]
+    pub kind: Option<String>,
+    pub status: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Deserialize)]

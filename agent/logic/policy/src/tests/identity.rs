@@ -97,3 +97,18 @@ fn shared_address_belongs_to_the_newer_or_not_terminating_pod() {
         assert_eq!(&*restarted.cluster().endpoint(CLIENT.into()).pod.unwrap().name, "another");
     }
 }
+
+#[test]
+fn older_pod_gets_no_rights_with_the_address_of_a_lost_sandbox() {
+    for (has_sandbox, is_admitted) in [("True", true), ("False", false)] {
+        let object: crate::v1::Pod = yaml(&format!(
+            "{{metadata: {{namespace: x, name: b, labels: {{pod: b}}, creationTimestamp: '2027-01-01T00:00:00Z'}}, \
+             status: {{podIP: {CLIENT}, conditions: [{{type: Ready, status: 'False'}}, \
+             {{type: PodReadyToStartContainers, status: '{has_sandbox}'}}]}}}}"
+        ));
+        let mut compiler = node_of_server();
+        report(&mut compiler, Pod::from(&object));
+        report(&mut compiler, pod("y", "older", "10.1.0.2"));
+        assert_eq!(admits(&mut compiler, CLIENT), is_admitted, "{has_sandbox}");
+    }
+}
