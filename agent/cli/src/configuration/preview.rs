@@ -124,8 +124,13 @@ impl<'a> Preview<'a> {
         }
         let count = if rerouted.is_empty() { "none".to_owned() } else { rerouted.len().to_string() };
         let all = report.flows.len();
-        terminal
-            .print_interim(&format!("These routes would send {count} of {all} observed flows another way."));
+        if all == 0 {
+            terminal.print_interim("No flows have been observed, so these routes could not be tried on any.");
+        } else {
+            terminal.print_interim(&format!(
+                "These routes would send {count} of {all} observed flows another way."
+            ));
+        }
         self.findings.rerouted = rerouted;
         Ok(())
     }

@@ -112,12 +112,8 @@ impl<'a> Mesh<'a> {
 
         let author = Author { user: login_name(), message: args.message.clone() };
         let outcome = if args.dry_run {
-            let error = if is_change {
-                checked.and_then(|()| judge_dry_run(&preview, scope)).err()
-            } else {
-                terminal.print_line("Nothing would change.")?;
-                None
-            };
+            let error =
+                if is_change { checked.and_then(|()| judge_dry_run(&preview, scope)).err() } else { None };
             let details = Details::DryRun { findings: preview.findings, would_change: is_change };
             let mut outcome = Outcome::unchanged().with_details(details);
             outcome.error = error;

@@ -162,7 +162,9 @@ impl Outcome {
     }
 
     fn print_text(&self, terminal: &mut Terminal<'_>) -> CommandResult {
-        if !self.changed {
+        if matches!(self.details, Some(Details::DryRun { would_change: false, .. })) {
+            terminal.print_line("Nothing would change.")?;
+        } else if !self.changed {
             terminal.print_line(UNCHANGED)?;
         }
         // A repeated command changes nothing, but still names the nodes that lack the earlier change.

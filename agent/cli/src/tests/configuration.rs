@@ -179,7 +179,8 @@ proptest! {
         admin.set(&[("often-off", marked.trim_start_matches(',')), ("temporary", "0000002a:60"), ("later", "1")]);
 
         admin.check("export DIR", Exit::Done, "Wrote");
-        admin.check("apply DIR --dry-run", Exit::Done, "Nothing would change");
+        let preview = admin.check("apply DIR --dry-run", Exit::Done, "Nothing would change");
+        prop_assert_eq!(preview.out, "Nothing would change.\n");
         admin.check("apply DIR", Exit::Done, "Nothing has changed");
         prop_assert_eq!(admin.commits(), 0);
     }
