@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use rustix::process::Signal;
@@ -381,6 +382,17 @@ impl Host {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid()?))?;
         let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
         line.trim().trim_end_matches(" kB").parse().context("reading VmRSS")
+    }
+
+    /// Returns the processor time of all threads of the agent so far.
+    pub fn processor_time(&self) -> Result<Duration> {
+        let mut total = 0_u64;
+        for thread in std::fs::read_dir(format!("/proc/{}/task", self.pid()?))? {
+            // The first number is the thread's time in nanoseconds.
+            let text = std::fs::read_to_string(thread?.path().join("schedstat")).unwrap_or_default();
+            total += text.split_whitespace().next().and_then(|word| word.parse::<u64>().ok()).unwrap_or(0);
+        }
+        Ok(Duration::from_nanos(total))
     }
 
     /// Sends the agent a signal.

@@ -183,8 +183,7 @@ fn wait_connected_to_all(host: &Host) -> Result<()> {
 /// Waits until the agents use little processor time, then checks their memory.
 fn check_idle_load(hosts: &[Arc<Host>]) -> Result<()> {
     const MEASUREMENT: Duration = Duration::from_secs(3);
-    let pids: Vec<u32> = hosts.iter().map(|host| host.pid()).collect::<Result<_>>()?;
-    let used = || pids.iter().try_fold(Duration::ZERO, |sum, &pid| anyhow::Ok(sum + processor_time(pid)?));
+    let used = || hosts.iter().map(|host| host.processor_time()).sum::<Result<Duration>>();
     eventually("the agents are idle", || {
         let before = used()?;
         pause(MEASUREMENT);
@@ -197,15 +196,4 @@ fn check_idle_load(hosts: &[Arc<Host>]) -> Result<()> {
         ensure!(memory < MAX_MEMORY_KIB, "{} uses {memory} KiB", host.name());
     }
     Ok(())
-}
-
-/// Returns the processor time of all threads of a process so far.
-fn processor_time(pid: u32) -> Result<Duration> {
-    let mut total = 0_u64;
-    for thread in std::fs::read_dir(format!("/proc/{pid}/task"))? {
-        // The first number is the thread's time in nanoseconds.
-        let text = std::fs::read_to_string(thread?.path().join("schedstat")).unwrap_or_default();
-        total += text.split_whitespace().next().and_then(|word| word.parse::<u64>().ok()).unwrap_or(0);
-    }
-    Ok(Duration::from_nanos(total))
 }
