@@ -12,3 +12,4 @@ mod problems;
 mod properties;
 mod separation;
 mod sharing;
+mod watches;

@@ -18,6 +18,7 @@ mod outside_clients;
 mod pod_cidr;
 mod policies;
 mod push;
+mod reused_addresses;
 mod routes;
 mod services;
 mod settings;
