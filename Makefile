@@ -35,7 +35,7 @@ BUILD_RELEASE := $(if $(filter 1,$(CHECK_MIR)),RUSTC_WRAPPER="$(CURDIR)/lint/mir
 
 .PHONY: help demo test check build image test-system demo-clean test-unit test-netns k8s-test k8s-ci test-long test-all test-vm \
         test-cargo test-install test-image test-programs downloads k8s-downloads last-release chaos explore k8s manifest bpf push push-check \
-        lint lint-docs churn scale scale-agents bench bench-instructions bench-tools deb rpm release release-tools test-arm64 tools clean
+        lint lint-docs churn scale scale-agents scale-policies bench bench-instructions bench-tools deb rpm release release-tools test-arm64 tools clean
 
 help:
 	@echo "The usual targets:"
@@ -217,12 +217,15 @@ scale: build test-programs ## measure large meshes and clusters against their go
 	{ set +e; failed=0; trap 'failed=1' ERR; \
 	  target/release/scale largest; target/release/scale routers $${PEERS:-1000}; target/release/examples/many_peers; \
 	  target/release/scale sites $${PEERS:-1000}; \
-	  target/debug/examples/whole_agent target/release; $(MAKE) -s scale-agents; \
+	  target/debug/examples/whole_agent target/release; $(MAKE) -s scale-agents; $(MAKE) -s scale-policies; \
 	  PODS=150000 ONLY=policies::tests::scale tests/run.sh test --no-capture; exit $$failed; \
 	} | target/release/scale report target/scale.json target
 
 scale-agents: build ## start NODES=100 real agents together, and show when their pods communicate (root)
 	NODES=$${NODES:-100} STAGE=long ONLY=timed_large_mesh_has tests/run.sh test --no-capture
+
+scale-policies: build k8s-downloads ## show what a pod costs NODES=100 real agents and their API server under a policy (root)
+	NODES=$${NODES:-100} STAGE=long ONLY=pod_churn tests/run.sh k8s-test --no-capture
 
 PARTS ?=
 ROUNDS ?= 7

@@ -15,6 +15,7 @@ mod migration;
 mod no_options;
 mod one_mesh;
 mod outside_clients;
+mod pod_churn;
 mod pod_cidr;
 mod policies;
 mod push;

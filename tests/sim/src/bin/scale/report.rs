@@ -8,12 +8,13 @@ use weave_proto::peer::MAX_PEERS;
 use crate::{Figures, Row, plot};
 
 /// The last figure of each measuring program. If it is missing, the program has failed.
-const LAST_FIGURES: [&str; 6] = [
+const LAST_FIGURES: [&str; 7] = [
     "sim_gossip_change_joins",
     "sim_change_joins",
     "kernel_peer_removed",
     "agent_mesh_memory",
     "agents_start",
+    "server_memory",
     "cluster_memory",
 ];
 
