@@ -121,9 +121,12 @@ pub struct Pod {
     /// The UID that the kubelet passes to the container runtime.
     #[serde(default)]
     pub uid: PodUid,
-    /// When the object was created, in seconds since 1970.
+    /// When its sandbox was created, or else the object, in seconds since 1970.
     #[serde(default)]
     pub created: u32,
+    /// `created` is the time of the sandbox, and so that at which the pod got its addresses.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_sandbox_time: bool,
     /// The object is being deleted. On a lost node, it keeps its address in the API for a long time.
     #[serde(default)]
     pub terminating: bool,
@@ -133,10 +136,11 @@ pub struct Pod {
 // The next size has 16 bytes more, which is 2.4 MB for the 150,000 pods that Kubernetes supports.
 const _: () = assert!(size_of::<Pod>() <= 104);
 
-/// Orders the pods that report the same address: one that is not being deleted wins, and then the newer one.
+/// Orders the pods that report the same address: the newer sandbox wins. Without that time, a pod that is being
+/// deleted loses first, because an older object can have a newer sandbox.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct AddressRank {
-    is_staying: bool,
+    is_plausible: bool,
     created: u32,
 }
 
@@ -219,7 +223,7 @@ impl Pod {
 
     /// Returns the pod's rank among those that report the same address. The highest one has the address.
     pub(crate) const fn rank(&self) -> AddressRank {
-        AddressRank { is_staying: !self.terminating, created: self.created }
+        AddressRank { is_plausible: self.has_sandbox_time || !self.terminating, created: self.created }
     }
 }
 

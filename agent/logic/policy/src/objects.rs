@@ -28,7 +28,7 @@ impl From<&v1::Pod> for Pod {
             labels: metadata.labels.iter().flatten().collect(),
             uid: uid.map(PodUid::from).unwrap_or_default(),
             // A pod without a time counts as the oldest.
-            created: creation_time(metadata).unwrap_or(0),
+            created: metadata.creation_timestamp.as_ref().and_then(seconds).unwrap_or(0),
             terminating: metadata.deletion_timestamp.is_some(),
             ..Self::default()
         };
@@ -41,6 +41,11 @@ impl From<&v1::Pod> for Pod {
         if let Some(status) = &pod.status {
             converted.addresses = pod_addresses(status).into();
             converted.finished = status.is_finished();
+            if let Some(time) = sandbox_time(status) {
+                // The node's clock may be behind that of the API server.
+                converted.created = converted.created.max(time);
+                converted.has_sandbox_time = true;
+            }
         }
         converted
     }
@@ -58,9 +63,9 @@ fn workload(metadata: &ObjectMeta, pod_name: &str) -> WorkloadRef {
 }
 
 /// Returns the valid addresses of `podIPs`, and that of `podIP` if the list lacks it. A pod without a sandbox has
-/// none, because its last ones are free for other pods.
+/// none: its status keeps the last ones, but these are free for other pods.
 fn pod_addresses(status: &v1::PodStatus) -> Vec<IpAddr> {
-    if status.lacks_sandbox() {
+    if status.sandbox_condition().is_some_and(|condition| condition.status.as_deref() == Some("False")) {
         return Vec::new();
     }
     let listed = status.pod_ips.iter().flatten();
@@ -74,9 +79,15 @@ fn pod_addresses(status: &v1::PodStatus) -> Vec<IpAddr> {
     addresses
 }
 
-/// Returns when an object was created, in seconds since 1970. `None` if the time is missing or does not fit.
-fn creation_time(metadata: &ObjectMeta) -> Option<u32> {
-    let time = metadata.creation_timestamp.as_ref()?;
+/// Returns when the pod's present sandbox was created. `None` if it has none, or if the kubelet does not say.
+fn sandbox_time(status: &v1::PodStatus) -> Option<u32> {
+    let condition =
+        status.sandbox_condition().filter(|condition| condition.status.as_deref() == Some("True"))?;
+    seconds(condition.last_transition_time.as_ref()?)
+}
+
+/// Returns the seconds since 1970. `None` if they do not fit.
+fn seconds(time: &v1::Time) -> Option<u32> {
     time.0.as_second().try_into().ok()
 }
 

@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 
-pub use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference};
+pub use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, OwnerReference, Time};
 pub use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use k8s_openapi::{ClusterResourceScope, Metadata, NamespaceResourceScope, Resource};
 use serde::{Deserialize, Deserializer};
@@ -98,21 +98,20 @@ impl PodStatus {
         matches!(self.phase.as_deref(), Some("Succeeded" | "Failed"))
     }
 
-    /// Returns whether the kubelet reports that the pod has no working sandbox, which it does since Kubernetes 1.29.
-    /// The status keeps the addresses of a lost sandbox until there is a new one.
-    pub fn lacks_sandbox(&self) -> bool {
-        self.conditions.iter().flatten().any(|condition| {
-            condition.kind.as_deref() == Some("PodReadyToStartContainers")
-                && condition.status.as_deref() == Some("False")
-        })
+    /// Returns whether, and since when, the pod has a working sandbox. `None` before Kubernetes 1.29.
+    pub fn sandbox_condition(&self) -> Option<&PodCondition> {
+        let mut conditions = self.conditions.iter().flatten();
+        conditions.find(|condition| condition.kind.as_deref() == Some("PodReadyToStartContainers"))
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Deserialize)]
+#[serde(rename_all = "camelCase")]
 pub struct PodCondition {
     #[serde(rename = "type")]
     pub kind: Option<String>,
     pub status: Option<String>,
+    pub last_transition_time: Option<Time>,
 }
 
 #[derive(Debug, Clone, PartialEq, Deserialize)]

@@ -18,10 +18,6 @@ const OTHER: &str = "other";
 fn long_address_of_a_lost_sandbox_gives_an_older_pod_no_rights() {
     run_in_lab(|lab| {
         let cluster = start(lab)?;
-        let mut stranger = stranger();
-        stranger["spec"]["nodeName"] = Value::Null;
-        stranger["spec"]["nodeSelector"] = json!({"strangers": "yes"});
-        cluster.kubectl().apply(&stranger.to_string())?;
         let pods = Pods::start(&cluster)?;
 
         // Without the pause image, the kubelet cannot replace the sandbox.
@@ -35,26 +31,21 @@ fn long_address_of_a_lost_sandbox_gives_an_older_pod_no_rights() {
         let sandbox = info["Spec"]["annotations"]["io.kubernetes.cri.sandbox-id"].as_str();
         ctr(&["tasks", "kill", "--signal=KILL", sandbox.context("no sandbox")?])?;
 
-        cluster.kubectl().run(&["label", "node", "node3", "strangers=yes"])?;
+        admit_strangers(&cluster)?;
         pods.check_stranger(&cluster)
     });
 }
 
 #[test]
 #[ignore = "needs Kubernetes: make k8s-test STAGE=long"]
-fn long_address_from_a_removed_peer_gives_a_new_pod_no_rights() {
+fn long_address_from_a_removed_peer_gives_an_older_pod_no_rights() {
     run_in_lab(|lab| {
         let cluster = start(lab)?;
         let pods = Pods::start(&cluster)?;
         cluster.node("node2")?.power_off()?;
         eventually("the peer is removed", || cluster.weave("node1", &["rmpeer", "--yes", "node2"]))?;
 
-        // The node's own address is free too, so two pods must start before the range is full again.
-        for name in ["stranger", "second-stranger"] {
-            let mut stranger = stranger();
-            stranger["metadata"]["name"] = json!(name);
-            cluster.kubectl().apply(&stranger.to_string())?;
-        }
+        admit_strangers(&cluster)?;
         pods.check_stranger(&cluster)?;
 
         // Announcements are not repeated, so the next agent has only the reports of the API server.
@@ -114,18 +105,23 @@ impl Pods {
     }
 }
 
+/// Starts a cluster with two strangers, which wait for a node. A removed peer frees two addresses: its own and the friend's.
 fn start(lab: &Lab) -> Result<Cluster> {
     let cluster = Cluster::without_weave(lab, &["node1", "node2", "node3"])?;
     cluster.install_with(&[("IPALLOC_RANGE", POD_CIDR)])?;
     cluster.kubectl().run(&["create", "namespace", OTHER])?;
     cluster.wait_ready()?;
+    for name in ["one", "two"] {
+        let mut stranger = cluster::pod(name, "");
+        stranger["metadata"]["namespace"] = json!(OTHER);
+        stranger["spec"]["nodeSelector"] = json!({"strangers": "yes"});
+        eventually("the namespace accepts pods", || cluster.kubectl().apply(&stranger.to_string()))?;
+    }
     Ok(cluster)
 }
 
-fn stranger() -> Value {
-    let mut pod = cluster::pod("stranger", "node3");
-    pod["metadata"]["namespace"] = json!(OTHER);
-    pod
+fn admit_strangers(cluster: &Cluster) -> Result<()> {
+    cluster.kubectl().run(&["label", "node", "node3", "strangers=yes"]).map(drop)
 }
 
 fn policy() -> Value {

@@ -112,3 +112,23 @@ fn older_pod_gets_no_rights_with_the_address_of_a_lost_sandbox() {
         assert_eq!(admits(&mut compiler, CLIENT), is_admitted, "{has_sandbox}");
     }
 }
+
+#[test]
+fn shared_address_belongs_to_the_pod_with_the_newer_sandbox() {
+    let with_sandbox = |metadata: &str, created: u8, started: u8| {
+        let object: crate::v1::Pod = yaml(&format!(
+            "{{metadata: {{{metadata}, creationTimestamp: '2027-01-0{created}T00:00:00Z'}}, \
+             status: {{podIP: {CLIENT}, conditions: [{{type: PodReadyToStartContainers, status: 'True', \
+             lastTransitionTime: '2027-01-0{started}T00:00:00Z'}}]}}}}"
+        ));
+        Pod::from(&object)
+    };
+    let older = "namespace: y, name: older";
+    let terminating = "namespace: y, name: terminating, deletionTimestamp: '2027-01-09T00:00:00Z'";
+    for (stranger, started, is_admitted) in [(older, 4, false), (terminating, 4, false), (older, 1, true)] {
+        let mut compiler = node_of_server();
+        report(&mut compiler, with_sandbox("namespace: x, name: b, labels: {pod: b}", 2, 3));
+        report(&mut compiler, with_sandbox(stranger, 1, started));
+        assert_eq!(admits(&mut compiler, CLIENT), is_admitted, "{stranger} {started}");
+    }
+}
