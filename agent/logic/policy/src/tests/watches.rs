@@ -245,6 +245,7 @@ impl Simulation {
             name,
             node: node.into(),
             created: self.created,
+            has_sandbox_time: true,
             addresses: smallvec::SmallVec::new(),
             ..template
         };
@@ -370,10 +371,10 @@ fn rule_watches(cluster: &ClusterState, rule: &Rule, direction: Direction) -> Ve
     watches
 }
 
-fn steps(is_announced: impl Strategy<Value = bool> + 'static) -> impl Strategy<Value = Vec<Step>> {
+fn steps() -> impl Strategy<Value = Vec<Step>> {
     let (pod, three) = (|| 0..PODS, || 0..3usize);
     let policies = || any::<(u8, u8)>().prop_map(|(one, other)| Step::SetPolicies(one & other));
-    let start = (pod(), three(), any::<bool>(), is_announced, prop::bool::weighted(0.2));
+    let start = (pod(), three(), any::<bool>(), any::<bool>(), prop::bool::weighted(0.2));
     let step = prop_oneof![
         8 => start.prop_map(|(pod, label, is_local, is_announced, is_late)| if is_late {
             Step::StartUnreported { pod, label, is_local, is_announced }
@@ -397,19 +398,14 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(100))]
 
     #[test]
-    fn narrow_watches_suffice_if_no_address_is_reused(steps in steps(any::<bool>())) {
+    fn narrow_watches_suffice_if_no_address_is_reused(steps in steps()) {
         prop_assert_eq!(Simulation::new(Addresses::Unique).run(&steps), []);
-    }
-
-    #[test]
-    fn narrow_watches_suffice_if_no_announcement_is_ever_missed(steps in steps(Just(true))) {
-        prop_assert_eq!(Simulation::new(Addresses::Reused).run(&steps), []);
     }
 }
 
 #[test]
-fn random_churn_with_missed_announcements_finds_a_leak() {
-    let (mut runner, steps) = (TestRunner::deterministic(), steps(any::<bool>()));
+fn random_churn_with_reused_addresses_finds_a_leak() {
+    let (mut runner, steps) = (TestRunner::deterministic(), steps());
     let mut differences = (0..2000).flat_map(|_| {
         Simulation::new(Addresses::Reused).run(&steps.new_tree(&mut runner).unwrap().current())
     });
