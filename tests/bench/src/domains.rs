@@ -1,4 +1,5 @@
-//! Policies with domain names: how much longer a lookup takes than on a node without such a policy.
+//! Policies with domain names: how much longer a lookup takes than on a node without such a policy, and with
+//! 200 names in the policy than with 20.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,6 +13,7 @@ use weave_netns::wait::pause;
 use weave_netns::{AgentOptions, Host, Lab, Pod, eventually};
 
 use crate::rows::{Goal, Row};
+use crate::sizes::{Sizes, duration_ms};
 
 /// The lookups of each pod in a round, and the time between two.
 const LOOKUPS: usize = 1000;
@@ -20,28 +22,54 @@ const INTERVAL: Duration = Duration::from_millis(1);
 const QUANTILES: [(&str, usize, f64); 2] = [("p50", LOOKUPS / 2, 0.3), ("p99", LOOKUPS * 99 / 100, 2.0)];
 /// The part of a lookup's time that the policy may cost other pods.
 const COST_FOR_OTHERS: f64 = 0.03;
+/// The names in the policy. Ten times this fits the limit of 256.
+const USUAL_NAMES: usize = 20;
+
+/// A cluster of one node, with a pod that may reach only the names of a policy.
+struct Cluster {
+    confined: Pod,
+    host: Arc<Host>,
+    _resolver: Resolver,
+    api: ApiServer,
+    lab: Lab,
+}
+
+impl Cluster {
+    fn start(settings: &Settings, names: usize) -> Result<Self> {
+        let lab = Lab::new(settings)?;
+        let api = ApiServer::start(&lab)?;
+        let unused = String::from_iter((1..names).map(|number| format!("*.site{number}.test:443,")));
+        confine(&api, &format!("{unused}*.example.test:443"));
+        let resolver = Resolver::start(lab.underlay(), OUTSIDE.parse()?)?;
+        let host = launch(&lab, &api, "with")?;
+        let confined = api.start_pod(&host, "confined")?;
+        eventually("the agent reads the answers", || {
+            Client::new(confined.ns(), OUTSIDE.parse()?)?.resolve("0.example.test")?;
+            ensure!(host.ns()?.run("nft list table inet weave_policy")?.contains("198.18.0.0"));
+            Ok(())
+        })?;
+        Ok(Self { confined, host, _resolver: resolver, api, lab })
+    }
+
+    /// Returns the milliseconds of a lookup whose address the agent knows.
+    fn time_lookup(&self) -> Result<f64> {
+        let mut client = Client::new(self.confined.ns(), OUTSIDE.parse()?)?;
+        duration_ms(|| client.resolve("0.example.test").map(drop))
+    }
+}
 
 pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
-    let lab = Lab::new(settings)?;
-    let api = ApiServer::start(&lab)?;
-    confine(&api, "*.example.test:443");
-    let _resolver = Resolver::start(lab.underlay(), OUTSIDE.parse()?)?;
-    let (with, without) = (launch(&lab, &api, "with")?, launch(&lab, &api, "without")?);
-    with.wait_ready().and_then(|()| without.wait_ready())?;
-    let confined = api.start_pod(&with, "confined")?;
-    let (other, reference) = (api.start_pod(&with, "other")?, api.start_pod(&without, "reference")?);
-    eventually("the agent reads the answers", || {
-        Client::new(confined.ns(), OUTSIDE.parse()?)?.resolve("0.example.test")?;
-        ensure!(with.ns()?.run("nft list table inet weave_policy")?.contains("198.18.0.0"));
-        Ok(())
-    })?;
+    let clusters = Sizes::new(USUAL_NAMES, rounds, |names| Cluster::start(settings, names))?;
+    let Cluster { confined, host, api, lab, .. } = &clusters.usual;
+    let without = launch(lab, api, "without")?;
+    let (other, reference) = (api.start_pod(host, "other")?, api.start_pod(&without, "reference")?);
     let (mut of_new, mut of_known, mut of_other, mut of_reference) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for round in 0..rounds {
         // Each answer of the first series has a new address, as those of an object store. The second series repeats them.
         let first_number = 1 + round * LOOKUPS;
-        of_new.push(time_lookups(&confined, first_number)?);
-        of_known.push(time_lookups(&confined, first_number)?);
+        of_new.push(time_lookups(confined, first_number)?);
+        of_known.push(time_lookups(confined, first_number)?);
         of_other.push(time_lookups(&other, first_number)?);
         of_reference.push(time_lookups(&reference, first_number)?);
     }
@@ -64,6 +92,7 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
         &ours,
         &reference,
     ));
+    rows.push(clusters.compare("lookup_200_names", 10.0, Cluster::time_lookup)?);
     Ok(rows)
 }
 
@@ -73,7 +102,7 @@ fn launch(lab: &Lab, api: &ApiServer, name: &str) -> Result<Arc<Host>> {
     host.launch(
         &options.secret("Vn3pQe8sXk1dWz6tRb9mYf2hLc7gJa4u").flag(&format!("--policy-resolvers={OUTSIDE}")),
     )?;
-    Ok(host)
+    host.wait_ready().map(|()| host)
 }
 
 /// Returns the sorted durations of lookups of successive names, in milliseconds.

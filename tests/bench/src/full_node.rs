@@ -1,25 +1,28 @@
-//! The agent's processor time for one ADD and one DEL: next to 1,000 containers against next to 100.
+//! A node with 1,000 containers against one with 100, and a node with 100 networks against one with 10.
 //!
-//! Two nodes differ only in their number of containers. A round includes the work that the agent does in the second after
-//! the last request, and any periodic work that falls into it.
+//! The agent's processor time for an ADD and a DEL includes its work in the second after the last request, and any periodic
+//! work that falls into it.
 
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result};
+use anyhow::{Context as _, Result, ensure};
 use serde_json::json;
 use weave_netns::cni::{self, Call};
+use weave_netns::dns::Client;
+use weave_netns::measure::Path;
 use weave_netns::ns::Netns;
 use weave_netns::settings::Settings;
 use weave_netns::wait::pause;
 use weave_netns::{AgentOptions, Host, Lab, command};
 
-use crate::rows::{Goal, Row};
+use crate::rows::Row;
+use crate::sizes::{Sizes, duration_ms, ensure_prints};
 
-const FEW: usize = 100;
-/// With [`ATTACHMENTS`] and the node's own port, this fits the 1,023 ports of a bridge.
-const MANY: usize = 1000;
-/// How much more an attachment may cost next to [`MANY`] containers.
+/// Ten times this, with [`ATTACHMENTS`] and the node's own port, fits the 1,023 ports of a bridge.
+const USUAL_CONTAINERS: usize = 100;
+/// How much more an attachment may cost next to ten times as many containers.
 const FACTOR: f64 = 2.0;
 /// The containers that a round attaches and detaches.
 const ATTACHMENTS: usize = 20;
@@ -35,27 +38,32 @@ spec: {podSelector: {}, ingress: [{from: [{podSelector: {}}]}]}
 ";
 
 /// The number of networks over which podman's containers are spread.
-const NETWORKS: usize = 10;
+const USUAL_NETWORKS: usize = 10;
+/// The containers of the nodes that differ in their networks. So the smallest network has two.
+const CONTAINERS_IN_NETWORKS: usize = 200;
+const DNS_SERVER: Ipv4Addr = Ipv4Addr::new(169, 254, 67, 83);
 
 /// What the containers of a node are subject to.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Setup {
     Plain,
     Policy,
-    /// Separate networks of podman, whose API does not run.
-    Networks,
+    /// So many separate networks of podman, whose API does not run.
+    Networks(usize),
 }
 
 struct Node {
     setup: Setup,
     host: Arc<Host>,
-    _running: Vec<Netns>,
+    running: Vec<Netns>,
+    /// The addresses of `running`, in the same order.
+    addresses: Vec<Ipv4Addr>,
     spare: Vec<Netns>,
 }
 
 impl Node {
     fn start(lab: &Lab, containers: usize, setup: Setup) -> Result<Self> {
-        let host = lab.host(&format!("n{containers}"))?;
+        let host = lab.host(&format!("n{}", lab.hosts().len()))?;
         let mut options = AgentOptions::founder(1, &[]);
         if setup == Setup::Policy {
             let dir = host.create_policy_dir()?;
@@ -67,11 +75,15 @@ impl Node {
         let namespaces = |count| (0..count).map(|_| host.bare_pod("c")).collect::<Result<Vec<_>>>();
         let (running, spare) = (namespaces(containers)?, namespaces(ATTACHMENTS)?);
         call_for_each(setup, &host, "ADD", &running)?;
-        Ok(Self { setup, host, _running: running, spare })
+        let allocations = host.allocations()?;
+        let address =
+            |container: &Netns| Ok(allocations.get(container.name()).context("no address")?.parse()?);
+        let addresses = running.iter().map(address).collect::<Result<_>>()?;
+        Ok(Self { setup, host, running, addresses, spare })
     }
 
     /// Returns the milliseconds for one ADD and one DEL.
-    fn round(&self) -> Result<f64> {
+    fn attach_cpu_ms(&self) -> Result<f64> {
         let pid = self.host.pid()?;
         let before = processor_ms(pid)?;
         call_for_each(self.setup, &self.host, "ADD", &self.spare)?;
@@ -79,22 +91,70 @@ impl Node {
         pause(SETTLE_TIME);
         Ok((processor_ms(pid)? - before) / ATTACHMENTS as f64)
     }
+
+    /// Returns the path from the first container to another one in its network.
+    fn path(&self) -> Path<'_> {
+        let server = if let Setup::Networks(count) = self.setup { count } else { 1 };
+        Path::new(&self.running[0], &self.running[server], self.addresses[server])
+    }
+
+    /// Returns the milliseconds in which the first container resolves the name of the last one.
+    fn time_lookup(&self) -> Result<f64> {
+        let last = self.running.len() - 1;
+        let name = format!("{}.weave.local", container_name(&self.running[last]));
+        let mut client = Client::new(&self.running[0], DNS_SERVER.into())?;
+        duration_ms(|| {
+            ensure!(client.resolve(&name)? == self.addresses[last], "{name} has another address");
+            Ok(())
+        })
+    }
+
+    /// Runs a command for a connection from the first container to the second.
+    fn explain(&self, command: &str, port: &str, expected: &str) -> Result<()> {
+        let line = format!("{command} {} {}{port}", self.addresses[0], self.addresses[1]);
+        ensure_prints(&self.host, &line, expected, 1)
+    }
+
+    fn scrape(&self) -> Result<()> {
+        let metrics = self.host.ns()?.run("curl -fsS --noproxy * http://127.0.0.1:6782/metrics")?;
+        ensure!(metrics.contains("\nweave_"), "no metrics: {metrics}");
+        Ok(())
+    }
+
+    /// Runs `weave doctor`. Its exit code is ignored, because it also reports that the machine has no CNI plugin.
+    fn diagnose(&self) -> Result<()> {
+        let report = self.host.try_weave(&["doctor"])?.output();
+        ensure!(report.contains("ports: the agent uses them"), "{report}");
+        Ok(())
+    }
+
+    fn restart(&self) -> Result<()> {
+        self.host.stop_agent()?;
+        self.host.relaunch()?;
+        self.host.wait_ready()
+    }
 }
 
 fn call_for_each(setup: Setup, host: &Host, verb: &str, containers: &[Netns]) -> Result<()> {
     match setup {
         Setup::Plain | Setup::Policy => call_as_cni_runtime(host, verb, containers),
-        Setup::Networks => call_as_podman(host, if verb == "ADD" { "setup" } else { "teardown" }, containers),
+        Setup::Networks(count) => {
+            call_as_podman(host, if verb == "ADD" { "setup" } else { "teardown" }, containers, count)
+        }
     }
 }
 
-fn call_as_podman(host: &Host, subcommand: &str, containers: &[Netns]) -> Result<()> {
+fn container_name(container: &Netns) -> String {
+    container.name().replace('.', "-")
+}
+
+fn call_as_podman(host: &Host, subcommand: &str, containers: &[Netns], networks: usize) -> Result<()> {
     let options = json!({ "runDir": host.run_dir(), "dataDir": host.data_dir() });
     for (index, container) in containers.iter().enumerate() {
         let input = json!({
             "container_id": container.name(),
-            "container_name": container.name().replace('.', "-"),
-            "network": { "name": format!("net{}", index % NETWORKS), "options": options },
+            "container_name": container_name(container),
+            "network": { "name": format!("net{}", index % networks), "options": options },
             "network_options": { "interface_name": cni::INTERFACE },
         });
         let call = command::words(host.shim_program(), [subcommand, &container.path().display().to_string()]);
@@ -107,7 +167,7 @@ fn call_as_cni_runtime(host: &Host, verb: &str, containers: &[Netns]) -> Result<
     let conf = cni::weave_conf("1.0.0", host);
     for container in containers {
         let mut call = Call::new(host.shim_program(), verb, container, &conf);
-        let name = container.name().replace('.', "-");
+        let name = container_name(container);
         call.args = Some(format!("K8S_POD_NAMESPACE=shop;K8S_POD_NAME={name};WEAVE_LABELS=app=web"));
         call.succeed(&*host.ns()?)?;
     }
@@ -128,17 +188,43 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
     for (name, setup) in [
         ("attach_cpu_1000", Setup::Plain),
         ("attach_cpu_1000_policy", Setup::Policy),
-        ("attach_cpu_1000_networks", Setup::Networks),
+        ("attach_cpu_1000_networks", Setup::Networks(USUAL_NETWORKS)),
     ] {
         let lab = Lab::new(settings)?;
-        let (few, many) = (Node::start(&lab, FEW, setup)?, Node::start(&lab, MANY, setup)?);
+        let nodes = Sizes::new(USUAL_CONTAINERS, rounds, |containers| Node::start(&lab, containers, setup))?;
         pause(SETTLE_TIME);
-        let (mut next_to_few, mut next_to_many) = (Vec::new(), Vec::new());
-        for _ in 0..rounds {
-            next_to_few.push(few.round()?);
-            next_to_many.push(many.round()?);
+        rows.push(nodes.compare(name, FACTOR, Node::attach_cpu_ms)?);
+        if setup == Setup::Policy {
+            rows.extend(time_commands(&nodes)?);
         }
-        rows.push(Row::paired(name, "ms", Goal::AtMost(FACTOR), &next_to_many, &next_to_few));
     }
+    Ok(rows)
+}
+
+fn time_commands(nodes: &Sizes<Node>) -> Result<Vec<Row>> {
+    Ok(vec![
+        nodes.compare("dns_lookup_1000", 10.0, Node::time_lookup)?,
+        nodes.time("status_1000", 10.0, |node| ensure_prints(&node.host, "status", "Ready: yes", 1))?,
+        nodes.time("ps_1000", 10.0, |node| ensure_prints(&node.host, "ps", "shop/", node.running.len()))?,
+        nodes.time("metrics_1000", 10.0, Node::scrape)?,
+        nodes.time("policy_why_1000", 10.0, |node| node.explain("policy why", ":80", "shop/own"))?,
+        nodes.time("trace_1000", 10.0, |node| node.explain("trace", "", "shop/own"))?,
+        nodes.time("doctor_1000", 10.0, Node::diagnose)?,
+        nodes.time("restart_1000", 10.0, Node::restart)?,
+    ])
+}
+
+pub(crate) fn measure_networks(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
+    let lab = Lab::new(settings)?;
+    let start = |setup| Node::start(&lab, CONTAINERS_IN_NETWORKS, setup);
+    let nodes = Sizes::new(USUAL_NETWORKS, rounds, |count| start(Setup::Networks(count)))?;
+    for node in [&nodes.usual, &nodes.tenfold] {
+        let [from, to] = [0, 1].map(|index| node.addresses[index].to_string());
+        node.host.ensure_fails(&["trace", &from, &to], "share no network")?;
+    }
+    let reference = start(Setup::Plain)?;
+    let goals = [("network_connect_rate", 0.5), ("network_connect_rate_100", 0.5)];
+    let mut rows = Vec::from(nodes.connection_rows(goals, reference.path(), Node::path)?);
+    rows.push(nodes.compare("network_attach_cpu_100", 10.0, Node::attach_cpu_ms)?);
     Ok(rows)
 }

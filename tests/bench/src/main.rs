@@ -7,16 +7,20 @@
 #![expect(clippy::print_stdout, reason = "a command-line program")]
 
 mod attachment;
+mod configuration;
 mod dataplane;
 mod domains;
 mod exits;
 mod flow_log;
 mod full_node;
 mod idle;
+mod members;
 mod multicast;
 mod peers;
 mod policies;
+mod ports;
 mod rows;
+mod sizes;
 mod tables;
 mod tunnels;
 mod updates;
@@ -49,8 +53,18 @@ enum Part {
     DataPlane(&'static [Measurement]),
     /// ADD and DEL against the standard plugins.
     Attachment,
-    /// ADD and DEL next to many containers against few.
+    /// ADD, DEL and commands next to many containers against few.
     FullNode,
+    /// Many separate networks against few.
+    Networks,
+    /// Many published ports against few.
+    Ports,
+    /// Many routes and policies of a locked mesh against few.
+    Configuration,
+    /// Commands in a locked mesh of many nodes against few.
+    Members,
+    /// The readers of a large flow log against those of a small one.
+    FlowReaders,
     /// An idle agent against its budgets.
     Idle,
     /// Changes to nftables against their budgets.
@@ -80,7 +94,12 @@ parts: handmade   the hand-made network against the underlay (needs no agent; no
        dataplane  TCP, UDP and round trips against the hand-made network; subsets: dataplane:streams,
                   dataplane:floods, dataplane:trips, dataplane:connections
        cni        ADD and DEL against Debian's bridge and host-local plugins
-       full-node  the agent's processor time for ADD and DEL next to 1,000 containers against 100
+       full-node  ADD, DEL, DNS lookups, commands and a restart with 1,000 containers against 100
+       networks   new connections, ADD and DEL with 100 separate networks against 10
+       ports      new connections and ADD with 1,000 published ports against 100
+       config     routes, `weave apply` and `weave export` with 60 routes and 300 policies against 6 and 30
+       members    commands and a join in a locked mesh of 30 nodes against 3
+       readers    `weave flows`, the map, and suggested policies with 3,000 flows against 300
        tunnels    sleeve, quic and relay against fastdp; subsets:
                   tunnels:streams, tunnels:floods, tunnels:trips, tunnels:calls,
                   tunnels:ipv6 (IPv6 against IPv4, by fastdp and sleeve),
@@ -120,6 +139,11 @@ fn run() -> Result<()> {
             Part::DataPlane(measurements) => dataplane::ours(&settings, plan.rounds, measurements),
             Part::Attachment => attachment::measure(&settings, plan.rounds),
             Part::FullNode => full_node::measure(&settings, plan.rounds),
+            Part::Networks => full_node::measure_networks(&settings, plan.rounds),
+            Part::Ports => ports::measure(&settings, plan.rounds),
+            Part::Configuration => configuration::measure(&settings, plan.rounds),
+            Part::Members => members::measure(&settings, plan.rounds),
+            Part::FlowReaders => flow_log::measure_readers(&settings, plan.rounds),
             Part::Multicast => multicast::measure(&settings, plan.rounds),
             Part::Peers => peers::measure(&settings, plan.rounds),
             Part::Exits => exits::measure(&settings, plan.rounds),
@@ -153,6 +177,11 @@ fn plan(mut arguments: impl Iterator<Item = String>) -> Result<Plan> {
             "dataplane" => plan.parts.push(Part::DataPlane(&Measurement::ALL)),
             "cni" => plan.parts.push(Part::Attachment),
             "full-node" => plan.parts.push(Part::FullNode),
+            "networks" => plan.parts.push(Part::Networks),
+            "ports" => plan.parts.push(Part::Ports),
+            "config" => plan.parts.push(Part::Configuration),
+            "members" => plan.parts.push(Part::Members),
+            "readers" => plan.parts.push(Part::FlowReaders),
             "multicast" => plan.parts.push(Part::Multicast),
             "peers" => plan.parts.push(Part::Peers),
             "exits" => plan.parts.push(Part::Exits),
@@ -176,6 +205,11 @@ fn plan(mut arguments: impl Iterator<Item = String>) -> Result<Plan> {
             Part::Multicast,
             Part::Attachment,
             Part::FullNode,
+            Part::Networks,
+            Part::Ports,
+            Part::Configuration,
+            Part::Members,
+            Part::FlowReaders,
             Part::Tables,
             Part::Policies,
             Part::FlowLog,

@@ -1,0 +1,86 @@
+//! Commands that involve every member of a locked mesh: 30 nodes against 3. Each node has one container.
+
+use std::cell::Cell;
+use std::sync::Arc;
+
+use anyhow::Result;
+use weave_netns::lab::others;
+use weave_netns::settings::Settings;
+use weave_netns::{AgentOptions, Host, Lab, Pod};
+
+use crate::rows::Row;
+use crate::sizes::{Sizes, duration_ms, ensure_prints};
+
+const USUAL_NODES: usize = 3;
+
+struct Mesh {
+    /// The first one is the admin node.
+    hosts: Vec<Arc<Host>>,
+    _containers: Vec<Pod>,
+    /// The node that joins and is revoked.
+    spare: Arc<Host>,
+    /// The number of changes so far, which makes each differ from the last.
+    changes: Cell<usize>,
+}
+
+impl Mesh {
+    fn start(lab: &Lab, nodes: usize) -> Result<Self> {
+        let hosts: Vec<_> =
+            (0..nodes).map(|number| lab.host(&format!("of{nodes}-{number}"))).collect::<Result<_>>()?;
+        hosts[0].found_locked(&[])?;
+        hosts[1..].iter().try_for_each(|host| host.launch(&AgentOptions::joining(&hosts[0].invite(&[])?)))?;
+        hosts.iter().try_for_each(|host| host.wait_ready())?;
+        let containers = hosts.iter().map(|host| host.pod("web")).collect::<Result<_>>()?;
+        hosts[0].wait_connected(&others(&hosts, &hosts[0]))?;
+        Ok(Self {
+            hosts,
+            _containers: containers,
+            spare: lab.host(&format!("spare{nodes}"))?,
+            changes: Cell::new(0),
+        })
+    }
+
+    /// Tests only the paths from and to the admin node. All paths at once would overload the processors that the nodes share.
+    fn check_paths(&self) -> Result<()> {
+        let (admin, paths) = (&self.hosts[0], 2 * (self.hosts.len() - 1));
+        ensure_prints(admin, &format!("check {}", admin.name()), &format!("{paths} paths"), 1)
+    }
+
+    fn apply_policy(&self) -> Result<()> {
+        let (admin, port) = (&self.hosts[0], 1000 + self.changes.replace(self.changes.get() + 1));
+        let file = admin.create_policy_dir()?.join("policy.yaml");
+        let policy = format!(
+            "apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: web, namespace: lab}}\n\
+             spec: {{podSelector: {{}}, ingress: [{{ports: [{{port: {port}}}]}}]}}\n"
+        );
+        std::fs::write(&file, policy)?;
+        let applied = format!("All {} nodes have applied", self.hosts.len());
+        ensure_prints(admin, &format!("policy apply {} --yes", file.display()), &applied, 1)
+    }
+
+    /// Adds the spare node and revokes it. Returns the milliseconds from the invitation until the node is ready.
+    fn time_join(&self) -> Result<f64> {
+        let duration = duration_ms(|| self.spare.join(&self.hosts[0].invite(&[])?, &[]))?;
+        self.spare.stop_agent()?;
+        self.hosts[0].weave(&["revoke", self.spare.name(), "--yes"])?;
+        self.spare.power_off()?;
+        self.spare.wipe()?;
+        self.spare.power_on().map(|()| duration)
+    }
+}
+
+pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
+    let lab = Lab::new(settings)?;
+    let meshes = Sizes::new(USUAL_NODES, rounds, |nodes| Mesh::start(&lab, nodes))?;
+    Ok(vec![
+        meshes.time("nodes_30", 10.0, |mesh| {
+            ensure_prints(&mesh.hosts[0], "nodes", "online", mesh.hosts.len() - 1)
+        })?,
+        meshes.time("ps_all_30", 10.0, |mesh| {
+            ensure_prints(&mesh.hosts[0], "ps --all", "web", mesh.hosts.len())
+        })?,
+        meshes.time("check_30", 10.0, Mesh::check_paths)?,
+        meshes.time("policy_apply_30", 10.0, Mesh::apply_policy)?,
+        meshes.compare("join_30", 10.0, Mesh::time_join)?,
+    ])
+}
