@@ -124,6 +124,7 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
     let mut rows = Vec::from(meshes.connection_rows(goals, reference, Mesh::path)?);
     server.detach(&meshes.usual.exit)?;
     rows.push(meshes.compare("route_attach_60", 10.0, Mesh::time_attach)?);
+    let meshes = meshes.paced();
     rows.push(meshes.compare("route_add_60", 10.0, Mesh::time_route_add)?);
     for mesh in [&meshes.usual, &meshes.tenfold] {
         mesh.time_apply()?;

@@ -153,7 +153,7 @@ impl Node {
 
 pub(crate) fn measure_readers(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
     let lab = Lab::new(settings)?;
-    let nodes = Sizes::new(USUAL_PODS, rounds, |pods| Node::start(&lab, pods))?;
+    let nodes = Sizes::new(USUAL_PODS, rounds, |pods| Node::start(&lab, pods))?.paced();
     Ok(vec![
         nodes.time("flows_3000", 10.0, Node::list_flows)?,
         nodes.time("map_3000", 10.0, Node::load_map)?,

@@ -98,7 +98,7 @@ parts: handmade   the hand-made network against the underlay (needs no agent; no
        networks   new connections, ADD and DEL with 100 separate networks against 10
        ports      new connections and ADD with 1,000 published ports against 100
        config     routes, `weave apply` and `weave export` with 60 routes and 300 policies against 6 and 30
-       members    commands and a join in a locked mesh of 30 nodes against 3
+       members    commands and a join in a locked mesh of 20 nodes against 2
        readers    `weave flows`, the map, and suggested policies with 3,000 flows against 300
        tunnels    sleeve, quic and relay against fastdp; subsets:
                   tunnels:streams, tunnels:floods, tunnels:trips, tunnels:calls,

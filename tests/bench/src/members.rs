@@ -1,4 +1,4 @@
-//! Commands that involve every member of a locked mesh: 30 nodes against 3. Each node has one container.
+//! Commands that involve every member of a locked mesh: 20 nodes against 2. Each node has one container.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -11,7 +11,8 @@ use weave_netns::{AgentOptions, Host, Lab, Pod};
 use crate::rows::Row;
 use crate::sizes::{Sizes, duration_ms, ensure_prints};
 
-const USUAL_NODES: usize = 3;
+/// All nodes share the processors, so a larger mesh would mostly measure their competition.
+const USUAL_NODES: usize = 2;
 
 struct Mesh {
     /// The first one is the admin node.
@@ -71,16 +72,16 @@ impl Mesh {
 
 pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
     let lab = Lab::new(settings)?;
-    let meshes = Sizes::new(USUAL_NODES, rounds, |nodes| Mesh::start(&lab, nodes))?;
+    let meshes = Sizes::new(USUAL_NODES, rounds, |nodes| Mesh::start(&lab, nodes))?.paced();
     Ok(vec![
-        meshes.time("nodes_30", 10.0, |mesh| {
+        meshes.time("nodes_20", 10.0, |mesh| {
             ensure_prints(&mesh.hosts[0], "nodes", "online", mesh.hosts.len() - 1)
         })?,
-        meshes.time("ps_all_30", 10.0, |mesh| {
+        meshes.time("ps_all_20", 10.0, |mesh| {
             ensure_prints(&mesh.hosts[0], "ps --all", "web", mesh.hosts.len())
         })?,
-        meshes.time("check_30", 10.0, Mesh::check_paths)?,
-        meshes.time("policy_apply_30", 10.0, Mesh::apply_policy)?,
-        meshes.compare("join_30", 10.0, Mesh::time_join)?,
+        meshes.time("check_20", 10.0, Mesh::check_paths)?,
+        meshes.time("policy_apply_20", 10.0, Mesh::apply_policy)?,
+        meshes.compare("join_20", 10.0, Mesh::time_join)?,
     ])
 }

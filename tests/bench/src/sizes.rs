@@ -7,23 +7,33 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result, ensure};
 use weave_netns::Host;
 use weave_netns::measure::{Path, median};
+use weave_netns::wait::pause;
 
 use crate::dataplane::{Measurement, take_turns};
 use crate::rows::{Goal, Row};
 
 /// The minimum duration of a round. A short action is repeated, and its median counts.
 const MIN_ROUND_TIME: Duration = Duration::from_millis(400);
+/// An agent reads its flow log at most every 400 ms, and answers eight queries of a peer per second.
+const COMMAND_INTERVAL: Duration = Duration::from_millis(450);
 
 pub(crate) struct Sizes<T> {
     pub(crate) usual: T,
     pub(crate) tenfold: T,
     rounds: usize,
+    /// The pause before each sample.
+    pause: Duration,
 }
 
 impl<T> Sizes<T> {
     /// Calls `set_up` with the usual size, and with ten times that.
     pub(crate) fn new(usual: usize, rounds: usize, set_up: impl Fn(usize) -> Result<T>) -> Result<Self> {
-        Ok(Self { usual: set_up(usual)?, tenfold: set_up(10 * usual)?, rounds })
+        Ok(Self { usual: set_up(usual)?, tenfold: set_up(10 * usual)?, rounds, pause: Duration::ZERO })
+    }
+
+    /// Pauses before each sample, for commands that agents would delay if they came without a break.
+    pub(crate) fn paced(self) -> Self {
+        Self { pause: COMMAND_INTERVAL, ..self }
     }
 
     /// Compares the milliseconds that `sample` returns. The two setups take turns.
@@ -39,6 +49,7 @@ impl<T> Sizes<T> {
             while samples[0].is_empty() || start.elapsed() < MIN_ROUND_TIME {
                 for index in [round % 2, (round + 1) % 2] {
                     let setup = [&self.tenfold, &self.usual][index];
+                    pause(self.pause);
                     samples[index].push(sample(setup).with_context(|| format!("measuring {name}"))?);
                 }
             }
