@@ -47,7 +47,7 @@ help:
 	@echo "  make k8s KEEP=1             keep a cluster with weave running until you press Enter"
 	@echo "  make chaos SEED=7           repeat a schedule of faults; DURATION=60 runs only its first minute"
 	@echo "  make chaos OPERATORS=4      mix faults with an operator's commands, on four locked fleets side by side"
-	@echo "  make bench PARTS=cni        run only one part: dataplane tunnels exits peers cni tables policies flows domains updates rest handmade"
+	@echo "  make bench PARTS=cni        run only one part: dataplane, tunnels, cni, or another that target/release/bench --help lists"
 
 SPLIT_DEBUG := $(AS_USER) deploy/split-debug.sh target/release/weave target/release/weave-net
 

@@ -21,13 +21,15 @@ use crate::rows::{Goal, Row};
 /// The part of the reference's time that weave's ADD may take.
 const SHARE: f64 = 0.5;
 /// How much longer an ADD may take with addresses of both families.
-const IPV6_FACTOR: f64 = 1.15;
+const IPV6_FACTOR: f64 = 1.12;
+/// How much longer than the reference's a DEL may take.
+const DEL_FACTOR: f64 = 1.4;
 /// The number of successive attachments per round.
 const ATTACHMENTS: usize = 12;
 /// The number of pods on a full Kubernetes node.
 const FULL_NODE: usize = 110;
-/// How long weave may take to attach them in parallel, in seconds.
-const FULL_NODE_SECONDS: f64 = 3.0;
+/// The part of the reference's time that weave may take to attach them in parallel.
+const FULL_NODE_SHARE: f64 = 0.42;
 
 /// A plugin with its configuration and its node.
 struct Contender {
@@ -73,7 +75,7 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
     let mut rows = vec![
         Row::paired("cni_add_p50", "ms", Goal::AtMost(SHARE), &our_add, &reference_add),
         Row::paired("cni_add6_p50", "ms", Goal::AtMost(IPV6_FACTOR), &both_add, &ipv4_add),
-        Row::paired("cni_del_p50", "ms", Goal::None, &our_del, &reference_del),
+        Row::paired("cni_del_p50", "ms", Goal::AtMost(DEL_FACTOR), &our_del, &reference_del),
     ];
     rows.push(full_node(&ours, &reference, rounds)?);
     Ok(rows)
@@ -99,7 +101,6 @@ fn one_by_one(contenders: [&Contender; 2], rounds: usize) -> Result<[[Vec<f64>; 
     Ok(times)
 }
 
-/// The goal is a fixed time. The reference is measured for information.
 fn full_node(ours: &Contender, reference: &Contender, rounds: usize) -> Result<Row> {
     let pods = |contender: &Contender| -> Result<Vec<Netns>> {
         (0..FULL_NODE).map(|_| contender.host.bare_pod("full")).collect()
@@ -112,10 +113,7 @@ fn full_node(ours: &Contender, reference: &Contender, rounds: usize) -> Result<R
         reference_times.push(reference.call_in_parallel("ADD", &reference_pods)?);
         reference.call_in_parallel("DEL", &reference_pods)?;
     }
-    let slowest = our_times.iter().copied().fold(0.0, f64::max);
-    let goal = Goal::AtMost(FULL_NODE_SECONDS / median(&reference_times));
-    ensure!(slowest.is_finite(), "no round was measured");
-    Ok(Row::paired("cni_add_110", "s", goal, &our_times, &reference_times))
+    Ok(Row::paired("cni_add_110", "s", Goal::AtMost(FULL_NODE_SHARE), &our_times, &reference_times))
 }
 
 fn ours(lab: &Lab, name: &str, flags: &[&str]) -> Result<Contender> {

@@ -120,18 +120,18 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
     let meshes = Sizes::new(USUAL_ROUTES, rounds, |routes| Mesh::start(&lab, routes))?;
     let server = meshes.usual.exit.pod("server")?;
     let reference = Path::new(meshes.usual.containers[0].ns(), server.ns(), server.address());
-    let goals = [("route_connect_rate", 0.5), ("route_connect_rate_60", 0.5)];
+    let goals = [("route_connect_rate", 0.78), ("route_connect_rate_60", 0.8)];
     let mut rows = Vec::from(meshes.connection_rows(goals, reference, Mesh::path)?);
     server.detach(&meshes.usual.exit)?;
-    rows.push(meshes.compare("route_attach_60", 10.0, Mesh::time_attach)?);
+    rows.push(meshes.compare("route_attach_60", 1.7, Mesh::time_attach)?);
     let meshes = meshes.paced();
-    rows.push(meshes.compare("route_add_60", 10.0, Mesh::time_route_add)?);
+    rows.push(meshes.compare("route_add_60", 2.0, Mesh::time_route_add)?);
     for mesh in [&meshes.usual, &meshes.tenfold] {
         mesh.time_apply()?;
         ensure_source(mesh.containers[0].ns(), PRINTER, Lan::NODE)?;
     }
-    rows.push(meshes.compare("apply_dry_run_300", 10.0, Mesh::time_dry_run)?);
-    rows.push(meshes.compare("apply_300", 10.0, Mesh::time_apply)?);
-    rows.push(meshes.time("export_300", 10.0, Mesh::export)?);
+    rows.push(meshes.compare("apply_dry_run_300", 8.7, Mesh::time_dry_run)?);
+    rows.push(meshes.compare("apply_300", 3.5, Mesh::time_apply)?);
+    rows.push(meshes.time("export_300", 1.45, Mesh::export)?);
     Ok(rows)
 }

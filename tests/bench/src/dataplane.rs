@@ -77,16 +77,15 @@ impl Measurement {
 
     /// Returns the name, unit and goal of each row.
     pub(crate) fn rows(self) -> Vec<(&'static str, &'static str, Goal)> {
-        let (high, low) = (Goal::AtLeast(SHARE), Goal::AtMost(1.0 / SHARE));
         match self {
             Self::Tcp1 => vec![("tcp1", "Gb/s", Goal::AtLeast(1.3))],
             Self::Tcp4 => vec![("tcp4", "Gb/s", Goal::AtLeast(1.1))],
-            Self::Udp => vec![("udp_pps", "kpps", Goal::AtLeast(1.8)), ("udp_cpu", "ns", Goal::None)],
+            Self::Udp => vec![("udp_pps", "kpps", Goal::AtLeast(1.8)), ("udp_cpu", "ns", Goal::AtMost(0.62))],
             Self::RoundTrip => vec![("rtt_p50", "us", Goal::AtMost(0.68)), ("rtt_p99", "us", Goal::None)],
             Self::RoundTripLoaded => {
-                vec![("rtt_p50_loaded", "us", low), ("rtt_p99_loaded", "us", Goal::None)]
+                vec![("rtt_p50_loaded", "us", Goal::AtMost(0.88)), ("rtt_p99_loaded", "us", Goal::None)]
             }
-            Self::Tcp1NoOffload => vec![("tcp1_nooffload", "Gb/s", high)],
+            Self::Tcp1NoOffload => vec![("tcp1_nooffload", "Gb/s", Goal::AtLeast(SHARE))],
             Self::Connections => vec![("connect_rate", "1/s", Goal::AtLeast(1.0))],
             Self::Requests => vec![("request_rate", "1/s", Goal::AtLeast(1.0))],
         }

@@ -18,8 +18,11 @@ use crate::sizes::{Sizes, duration_ms};
 /// The lookups of each pod in a round, and the time between two.
 const LOOKUPS: usize = 1000;
 const INTERVAL: Duration = Duration::from_millis(1);
-/// What is reported: the row's name, the position among the sorted lookups, and the budget for the added milliseconds.
-const QUANTILES: [(&str, usize, f64); 2] = [("p50", LOOKUPS / 2, 0.3), ("p99", LOOKUPS * 99 / 100, 2.0)];
+/// What is reported: the row's name, and the position among the sorted lookups.
+const QUANTILES: [(&str, usize); 2] = [("p50", LOOKUPS / 2), ("p99", LOOKUPS * 99 / 100)];
+/// The budgets for the added milliseconds at these quantiles, if the address in the answer is new and if it is known.
+const NEW_BUDGETS: [f64; 2] = [0.22, 1.15];
+const KNOWN_BUDGETS: [f64; 2] = [0.15, 0.3];
 /// The part of a lookup's time that the policy may cost other pods.
 const COST_FOR_OTHERS: f64 = 0.03;
 /// The names in the policy. Ten times this fits the limit of 256.
@@ -77,8 +80,8 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
         series.iter().map(|sorted| sorted[position]).collect::<Vec<_>>()
     };
     let mut rows = Vec::new();
-    for (kind, series) in [("new", &of_new), ("known", &of_known)] {
-        for (name, position, budget) in QUANTILES {
+    for (kind, series, budgets) in [("new", &of_new, NEW_BUDGETS), ("known", &of_known, KNOWN_BUDGETS)] {
+        for ((name, position), budget) in QUANTILES.into_iter().zip(budgets) {
             let pairs = quantile(series, position).into_iter().zip(quantile(&of_reference, position));
             let added: Vec<_> = pairs.map(|(ours, reference)| ours - reference).collect();
             rows.push(Row::budget(&format!("lookup_{kind}_added_{name}_ms"), "ms", &added, budget));
@@ -92,7 +95,7 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
         &ours,
         &reference,
     ));
-    rows.push(clusters.compare("lookup_200_names", 10.0, Cluster::time_lookup)?);
+    rows.push(clusters.compare("lookup_200_names", 1.1, Cluster::time_lookup)?);
     Ok(rows)
 }
 

@@ -10,17 +10,15 @@ use crate::dataplane::PERIOD;
 use crate::rows::{Goal, Row};
 use crate::tunnels::measure_in_turns;
 
-/// The part of the throughput between pods that a route must reach.
-const EXIT_SHARE: f64 = 0.6;
-
 pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
     Ok(vec![
-        row("exit_tcp_fastdp", settings, rounds, &[PLAINTEXT])?,
-        row("exit_tcp_sleeve", settings, rounds, &[])?,
+        row("exit_tcp_fastdp", settings, rounds, &[PLAINTEXT], 0.65)?,
+        row("exit_tcp_sleeve", settings, rounds, &[], 0.82)?,
     ])
 }
 
-fn row(name: &str, settings: &Settings, rounds: usize, flags: &[&str]) -> Result<Row> {
+/// `min_share` is the part of the throughput between pods that the route must reach.
+fn row(name: &str, settings: &Settings, rounds: usize, flags: &[&str], min_share: f64) -> Result<Row> {
     let lab = Lab::new(settings)?;
     let [a, shop] = lab.locked_mesh(["a", "shop"], flags)?;
     let lan = Lan::behind(&shop)?;
@@ -33,5 +31,5 @@ fn row(name: &str, settings: &Settings, rounds: usize, flags: &[&str]) -> Result
         Path::new(client.ns(), server.ns(), server.address()),
     ];
     let samples = measure_in_turns(rounds, &paths, |path| measure::tcp_gigabits(path, 1, PERIOD))?;
-    Ok(Row::paired(name, "Gb/s", Goal::AtLeast(EXIT_SHARE), &samples[0], &samples[1]))
+    Ok(Row::paired(name, "Gb/s", Goal::AtLeast(min_share), &samples[0], &samples[1]))
 }

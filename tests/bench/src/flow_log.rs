@@ -16,10 +16,10 @@ use crate::rows::{Goal, Row};
 use crate::sizes::Sizes;
 
 /// The part of the new connections per second that must remain.
-const MIN_CONNECTION_RATIO: f64 = 0.95;
+const MIN_CONNECTION_RATIO: f64 = 0.97;
 /// The budgets of a full log.
-const MEMORY_MIB: f64 = 16.0;
-const DISK_MIB: f64 = 64.0;
+const MEMORY_MIB: f64 = 5.0;
+const DISK_MIB: f64 = 0.6;
 /// So many pods, each with so many flows, are more than the log holds.
 const PODS: usize = 32;
 const FLOWS_PER_POD: usize = 250;
@@ -155,10 +155,10 @@ pub(crate) fn measure_readers(settings: &Settings, rounds: usize) -> Result<Vec<
     let lab = Lab::new(settings)?;
     let nodes = Sizes::new(USUAL_PODS, rounds, |pods| Node::start(&lab, pods))?.paced();
     Ok(vec![
-        nodes.time("flows_3000", 10.0, Node::list_flows)?,
-        nodes.time("map_3000", 10.0, Node::load_map)?,
-        nodes.time("policy_suggest_3000", 10.0, Node::suggest_policies)?,
-        nodes.time("policy_check_3000", 10.0, Node::check_policies)?,
+        nodes.time("flows_3000", 6.0, Node::list_flows)?,
+        nodes.time("map_3000", 3.8, Node::load_map)?,
+        nodes.time("policy_suggest_3000", 9.5, Node::suggest_policies)?,
+        nodes.time("policy_check_3000", 11.5, Node::check_policies)?,
     ])
 }
 

@@ -203,14 +203,14 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
 
 fn time_commands(nodes: &Sizes<Node>) -> Result<Vec<Row>> {
     Ok(vec![
-        nodes.compare("dns_lookup_1000", 10.0, Node::time_lookup)?,
-        nodes.time("status_1000", 10.0, |node| ensure_prints(&node.host, "status", "Ready: yes", 1))?,
-        nodes.time("ps_1000", 10.0, |node| ensure_prints(&node.host, "ps", "shop/", node.running.len()))?,
-        nodes.time("metrics_1000", 10.0, Node::scrape)?,
-        nodes.time("policy_why_1000", 10.0, |node| node.explain("policy why", ":80", "shop/own"))?,
-        nodes.time("trace_1000", 10.0, |node| node.explain("trace", "", "shop/own"))?,
-        nodes.time("doctor_1000", 10.0, Node::diagnose)?,
-        nodes.time("restart_1000", 10.0, Node::restart)?,
+        nodes.compare("dns_lookup_1000", 1.1, Node::time_lookup)?,
+        nodes.time("status_1000", 3.0, |node| ensure_prints(&node.host, "status", "Ready: yes", 1))?,
+        nodes.time("ps_1000", 3.3, |node| ensure_prints(&node.host, "ps", "shop/", node.running.len()))?,
+        nodes.time("metrics_1000", 2.0, Node::scrape)?,
+        nodes.time("policy_why_1000", 6.5, |node| node.explain("policy why", ":80", "shop/own"))?,
+        nodes.time("trace_1000", 2.5, |node| node.explain("trace", "", "shop/own"))?,
+        nodes.time("doctor_1000", 2.5, Node::diagnose)?,
+        nodes.time("restart_1000", 6.5, Node::restart)?,
     ])
 }
 
@@ -223,8 +223,8 @@ pub(crate) fn measure_networks(settings: &Settings, rounds: usize) -> Result<Vec
         node.host.ensure_fails(&["trace", &from, &to], "share no network")?;
     }
     let reference = start(Setup::Plain)?;
-    let goals = [("network_connect_rate", 0.5), ("network_connect_rate_100", 0.5)];
+    let goals = [("network_connect_rate", 0.83), ("network_connect_rate_100", 0.85)];
     let mut rows = Vec::from(nodes.connection_rows(goals, reference.path(), Node::path)?);
-    rows.push(nodes.compare("network_attach_cpu_100", 10.0, Node::attach_cpu_ms)?);
+    rows.push(nodes.compare("network_attach_cpu_100", 1.25, Node::attach_cpu_ms)?);
     Ok(rows)
 }

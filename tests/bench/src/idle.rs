@@ -19,7 +19,7 @@ use crate::rows::{Goal, Row};
 const PEERS: usize = 3;
 const PODS: usize = 20;
 /// The budget of private memory. The other resident pages are those of the program's file, which the kernel can drop.
-const PRIVATE_MIB: f64 = 8.0;
+const PRIVATE_MIB: f64 = 7.6;
 /// The budget of processor time, in percent of one processor.
 const PERCENT: f64 = 0.3;
 /// How long after the last change the measurement starts.

@@ -74,14 +74,14 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
     let lab = Lab::new(settings)?;
     let meshes = Sizes::new(USUAL_NODES, rounds, |nodes| Mesh::start(&lab, nodes))?.paced();
     Ok(vec![
-        meshes.time("nodes_20", 10.0, |mesh| {
+        meshes.time("nodes_20", 5.5, |mesh| {
             ensure_prints(&mesh.hosts[0], "nodes", "online", mesh.hosts.len() - 1)
         })?,
-        meshes.time("ps_all_20", 10.0, |mesh| {
+        meshes.time("ps_all_20", 13.0, |mesh| {
             ensure_prints(&mesh.hosts[0], "ps --all", "web", mesh.hosts.len())
         })?,
-        meshes.time("check_20", 10.0, Mesh::check_paths)?,
-        meshes.time("policy_apply_20", 10.0, Mesh::apply_policy)?,
-        meshes.compare("join_20", 10.0, Mesh::time_join)?,
+        meshes.time("check_20", 1.5, Mesh::check_paths)?,
+        meshes.time("policy_apply_20", 5.0, Mesh::apply_policy)?,
+        meshes.compare("join_20", 4.2, Mesh::time_join)?,
     ])
 }

@@ -34,8 +34,8 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
     let (rates, times) = (&samples[0], &samples[1]);
     Ok(vec![
         Row::paired("multicast_pps", "kpps", Goal::AtLeast(0.8), &rates[0], &rates[1]),
-        Row::paired("multicast_cpu", "ns", Goal::None, &times[0], &times[1]),
-        Row::paired("multicast_pps_60", "kpps", Goal::AtLeast(0.5), &rates[2], &rates[0]),
+        Row::paired("multicast_cpu", "ns", Goal::AtMost(1.42), &times[0], &times[1]),
+        Row::paired("multicast_pps_60", "kpps", Goal::AtLeast(0.95), &rates[2], &rates[0]),
     ])
 }
 

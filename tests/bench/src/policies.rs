@@ -27,9 +27,9 @@ const POLICIES: u32 = 10;
 /// Every so many pods one is on the measured node.
 const LOCAL_STEP: usize = 91;
 /// The budget for compiling and loading everything, in milliseconds.
-const LOAD_MS: f64 = 500.0;
+const LOAD_MS: f64 = 130.0;
 /// The budget for a change of one pod or policy, in milliseconds.
-const CHANGE_MS: f64 = 30.0;
+const CHANGE_MS: f64 = 0.8;
 /// The part of the speed that policies may cost.
 const COST: f64 = 0.03;
 

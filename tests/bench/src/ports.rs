@@ -79,9 +79,9 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
         reference.host.address(),
         reference.address
     ))?;
-    let goals = [("port_connect_rate", 0.5), ("port_connect_rate_1000", 0.5)];
+    let goals = [("port_connect_rate", 0.88), ("port_connect_rate_1000", 0.87)];
     let mut rows = Vec::from(nodes.connection_rows(goals, reference.path(), Node::path)?);
-    rows.push(nodes.compare("port_attach_next_to_1000", 10.0, |node| node.time_attach(1))?);
-    rows.push(nodes.compare("port_attach_with_1000", 10.0, |node| node.time_attach(node.ports))?);
+    rows.push(nodes.compare("port_attach_next_to_1000", 1.45, |node| node.time_attach(1))?);
+    rows.push(nodes.compare("port_attach_with_1000", 3.3, |node| node.time_attach(node.ports))?);
     Ok(rows)
 }

@@ -14,9 +14,9 @@ use crate::rows::Row;
 /// The number of elements in the large change: as many pods as a NetworkPolicy may select in a large cluster.
 const ELEMENTS: u32 = 10_000;
 /// The budget of the large change, in milliseconds.
-const LOAD_MS: f64 = 50.0;
+const LOAD_MS: f64 = 32.0;
 /// The budget of a change of one element, in milliseconds.
-const CHANGE_MS: f64 = 1.0;
+const CHANGE_MS: f64 = 0.05;
 const SET: SetId<'_> = SetId { table_family: TableFamily::Inet, table: "bench", set: "members" };
 
 pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
