@@ -23,10 +23,18 @@ use crate::idle::run_time;
 use crate::rows::{Goal, Row};
 use crate::tunnels::{measure_in_turns, set_offload};
 
-/// Sleeve's speed in relation to each other encrypted network.
-const LEAD: Goal = Goal::AtLeast(3.0);
+/// The goals of sleeve against wireguard-go and against Nebula.
+type Goals = [Goal; 2];
+
+/// Sleeve's speed with and without segmentation offload, on a busy node, and on the lossy path.
+const LEAD: Goals = [Goal::AtLeast(2.8), Goal::AtLeast(7.0)];
+const LEAD_NO_OFFLOAD: Goals = [Goal::AtLeast(1.9), Goal::AtLeast(2.2)];
+const LEAD_BUSY: Goals = [Goal::AtLeast(2.8), Goal::AtLeast(8.5)];
+const LEAD_LOSSY: Goals = [Goal::AtLeast(0.9); 2];
+/// Sleeve's CPU time per bit.
+const CPU_SHARE: Goals = [Goal::AtMost(0.35), Goal::AtMost(0.13)];
 /// Sleeve's speed on the port of the links in relation to that on its own port.
-const ONE_PORT_SHARE: Goal = Goal::AtLeast(0.8);
+const ONE_PORT_SHARE: Goal = Goal::AtLeast(0.92);
 /// The duration of a stream.
 const PERIOD: Duration = Duration::from_millis(1500);
 /// The duration of a stream on the lossy path: a hundred round trips.
@@ -52,38 +60,40 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
 
     let nodes: Vec<&Host> = all[..5].iter().map(|it| &*it.hosts[0]).chain([&*site.node]).collect();
     let idle = idle_bytes(&lab, &nodes)?;
-    let mut rows = compare("idle", "B/min", Goal::None, &idle);
+    let mut rows = compare("idle", "B/min", [Goal::None; 2], &idle);
     rows.push(Row::paired("idle_nat_vs_wireguard_go", "B/min", Goal::None, &idle[5], &idle[1]));
 
-    for (name, offload) in [("tcp1_nooffload", "off"), ("tcp1", "on")] {
+    for (name, offload, goals) in [("tcp1_nooffload", "off", LEAD_NO_OFFLOAD), ("tcp1", "on", LEAD)] {
         for host in all.iter().flat_map(|network| &network.hosts) {
             set_offload((&*host.ns()?, UPLINK), offload)?;
         }
         let speeds = measure_in_turns(rounds, &all, |network| stream(network, PERIOD))?;
-        rows.extend(compare(name, "Gb/s", LEAD, &speeds));
+        rows.extend(compare(name, "Gb/s", goals, &speeds));
         rows.push(Row::paired(&format!("{name}_one_port"), "Gb/s", ONE_PORT_SHARE, &speeds[5], &speeds[0]));
     }
     rows.extend(compare(
         "cpu_per_gbps",
         "cores",
-        Goal::None,
+        CPU_SHARE,
         &measure_in_turns(rounds, encrypted, processor_time)?,
     ));
 
     let busy = BusyNode::start(&lab, encrypted)?;
     let speeds = measure_in_turns(rounds, &all[..5], |network| stream(network, PERIOD))?;
     drop(busy);
-    rows.extend(compare("tcp1_busy", "Gb/s", Goal::None, &speeds));
-    rows.extend(compare("tcp1_lossy", "Gb/s", Goal::AtLeast(1.0), &lossy_streams(&lab, rounds, encrypted)?));
+    rows.extend(compare("tcp1_busy", "Gb/s", LEAD_BUSY, &speeds));
+    rows.extend(compare("tcp1_lossy", "Gb/s", LEAD_LOSSY, &lossy_streams(&lab, rounds, encrypted)?));
     Ok(rows)
 }
 
 /// Makes the rows of one measurement. `values` are those of sleeve, wireguard-go, Nebula, and possibly fastdp and Swarm.
-fn compare(name: &str, unit: &'static str, goal: Goal, values: &[Vec<f64>]) -> Vec<Row> {
+fn compare(name: &str, unit: &'static str, goals: Goals, values: &[Vec<f64>]) -> Vec<Row> {
     let row =
         |other, goal, ours, theirs| Row::paired(&format!("{name}_vs_{other}"), unit, goal, ours, theirs);
-    let mut rows =
-        vec![row("wireguard_go", goal, &values[0], &values[1]), row("nebula", goal, &values[0], &values[2])];
+    let mut rows = vec![
+        row("wireguard_go", goals[0], &values[0], &values[1]),
+        row("nebula", goals[1], &values[0], &values[2]),
+    ];
     if let [_, _, _, fastdp, swarm, ..] = values {
         rows.push(row("swarm", Goal::None, fastdp, swarm));
     }

@@ -2,6 +2,8 @@
 //!
 //! The networks differ in `--methods`, and relay has a third node ([`relayed`]). All have the same pods, NAT tables and links,
 //! and are measured in turns.
+//!
+//! The goals are close to the results of a CPU without VAES, which encrypts more slowly.
 
 mod over_tcp;
 mod relayed;
@@ -21,21 +23,29 @@ use crate::rows::{Goal, Row};
 
 /// The part of fastdp's speed that sleeve must reach, on links with and without segmentation offload.
 const SLEEVE_SHARE: f64 = 0.5;
-const SLEEVE_SHARE_NO_OFFLOAD: f64 = 0.35;
-/// The part of fastdp's speed that QUIC must reach.
-const QUIC_SHARE: f64 = 0.15;
-/// The part of sleeve's speed that a relay must reach.
-const RELAY_SHARE: f64 = 0.4;
+const SLEEVE_SHARE_NO_OFFLOAD: f64 = 0.55;
+/// The part of fastdp's speed that QUIC must reach, with and without segmentation offload.
+const QUIC_SHARE: f64 = 0.14;
+const QUIC_SHARE_NO_OFFLOAD: f64 = 0.28;
+/// The part of sleeve's speed that QUIC must reach.
+const QUIC_SHARE_OF_SLEEVE: f64 = 0.26;
+/// The part of sleeve's speed that a relay must reach, with and without segmentation offload.
+const RELAY_SHARE: f64 = 0.69;
+const RELAY_SHARE_NO_OFFLOAD: f64 = 0.36;
 /// The part of its speed with IPv4 that a method must reach with IPv6.
 const IPV6_SHARE: f64 = 0.95;
-/// The part of fastdp's packet rate that sleeve must reach, without and with GSO by the sender.
-const UDP_SHARE: f64 = 0.7;
-const UDP_SHARE_GSO: f64 = 1.0;
+/// The least ratio of sleeve's packet rate to that of fastdp: without and with GSO by the sender, and for the smallest packets.
+const UDP_RATIO: f64 = 2.1;
+const UDP_RATIO_GSO: f64 = 0.22;
+const UDP_RATIO_SMALLEST: f64 = 3.9;
 /// How many microseconds sleeve may add to the median round trip when idle, and to the 99th percentile under load.
-const ADDED_IDLE: f64 = 50.0;
-const ADDED_LOADED: f64 = 2000.0;
-/// How many times the round trip of fastdp that of sleeve may take, both beside a stream.
-const TIMES_LOADED: f64 = 3.0;
+const ADDED_IDLE: f64 = 55.0;
+const ADDED_LOADED: f64 = 200.0;
+/// How many times the median round trip of fastdp that of a tunnel may take: when idle, and during a stream.
+const MAX_RTT_RATIOS: [(&str, f64, f64); 3] =
+    [("sleeve", 2.2, 1.4), ("quic", 5.4, 28.0), ("relay", 6.0, 3.0)];
+/// How many times the median round trip of sleeve that of QUIC may take, both during a stream.
+const MAX_QUIC_RTT_TO_SLEEVE: f64 = 22.0;
 /// How many system calls a node may need per thousand packets of a stream.
 const MAX_CALLS: f64 = 60.0;
 
@@ -172,10 +182,11 @@ fn throughput(networks: &Networks, rounds: usize) -> Result<Vec<Row>> {
     Ok(vec![
         row("sleeve_tcp1", Goal::AtLeast(SLEEVE_SHARE), &with[1], &with[0]),
         row("quic_tcp1", Goal::AtLeast(QUIC_SHARE), &with[2], &with[0]),
+        row("quic_tcp1_to_sleeve", Goal::AtLeast(QUIC_SHARE_OF_SLEEVE), &with[2], &with[1]),
         row("relay_tcp1", Goal::AtLeast(RELAY_SHARE), &with[3], &with[1]),
         row("sleeve_tcp1_nooffload", Goal::AtLeast(SLEEVE_SHARE_NO_OFFLOAD), &without[1], &without[0]),
-        row("quic_tcp1_nooffload", Goal::None, &without[2], &without[0]),
-        row("relay_tcp1_nooffload", Goal::None, &without[3], &without[1]),
+        row("quic_tcp1_nooffload", Goal::AtLeast(QUIC_SHARE_NO_OFFLOAD), &without[2], &without[0]),
+        row("relay_tcp1_nooffload", Goal::AtLeast(RELAY_SHARE_NO_OFFLOAD), &without[3], &without[1]),
     ])
 }
 
@@ -199,9 +210,9 @@ fn families(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
 fn floods(networks: &Networks, rounds: usize) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     for (name, flood, goal) in [
-        ("sleeve_udp_pps", FLOOD, Goal::AtLeast(UDP_SHARE)),
-        ("sleeve_udp_pps_gso", FLOOD_GSO, Goal::AtLeast(UDP_SHARE_GSO)),
-        ("sleeve_udp_pps_smallest", Flood::SMALLEST, Goal::None),
+        ("sleeve_udp_pps", FLOOD, Goal::AtLeast(UDP_RATIO)),
+        ("sleeve_udp_pps_gso", FLOOD_GSO, Goal::AtLeast(UDP_RATIO_GSO)),
+        ("sleeve_udp_pps_smallest", Flood::SMALLEST, Goal::AtLeast(UDP_RATIO_SMALLEST)),
     ] {
         let rates = measure_in_turns(rounds, &networks.two(), |path| {
             Ok(measure::udp_flood(path, flood, PERIOD)?.kilopackets)
@@ -220,10 +231,8 @@ fn round_trips(networks: &Networks, rounds: usize) -> Result<Vec<Row>> {
         measure_in_turns(rounds, &networks.paths(), |path| measure::round_trips_loaded(path, PERIOD))?;
     let values =
         |trips: &[RoundTrips], value: fn(&RoundTrips) -> f64| trips.iter().map(value).collect::<Vec<_>>();
-    let row = |name: &str, trips: &[Vec<RoundTrips>], place: usize, value| {
-        let (ours, fastdp) = (values(&trips[place], value), values(&trips[0], value));
-        let goal = if name == "sleeve_rtt_loaded" { Goal::AtMost(TIMES_LOADED) } else { Goal::None };
-        Row::paired(name, "us", goal, &ours, &fastdp)
+    let row = |name: &str, goal, ours: &[RoundTrips], reference: &[RoundTrips], value: Percentile| {
+        Row::paired(name, "us", goal, &values(ours, value), &values(reference, value))
     };
     let added = |name, trips: &[Vec<RoundTrips>], value: fn(&RoundTrips) -> f64, budget| {
         let pairs = trips[1].iter().zip(&trips[0]);
@@ -235,11 +244,15 @@ fn round_trips(networks: &Networks, rounds: usize) -> Result<Vec<Row>> {
         added("sleeve_rtt_added", &idle, p50, ADDED_IDLE),
         added("sleeve_rtt_p99_loaded", &loaded, p99, ADDED_LOADED),
     ];
-    for (place, name) in ["sleeve", "quic", "relay"].into_iter().enumerate() {
-        rows.push(row(&format!("{name}_rtt"), &idle, place + 1, p50));
-        rows.push(row(&format!("{name}_rtt_loaded"), &loaded, place + 1, p50));
-        rows.push(row(&format!("{name}_rtt_loaded_p99"), &loaded, place + 1, p99));
+    for (place, (name, max_idle, max_loaded)) in (1..).zip(MAX_RTT_RATIOS) {
+        rows.extend([
+            row(&format!("{name}_rtt"), Goal::AtMost(max_idle), &idle[place], &idle[0], p50),
+            row(&format!("{name}_rtt_loaded"), Goal::AtMost(max_loaded), &loaded[place], &loaded[0], p50),
+            row(&format!("{name}_rtt_loaded_p99"), Goal::None, &loaded[place], &loaded[0], p99),
+        ]);
     }
+    let goal = Goal::AtMost(MAX_QUIC_RTT_TO_SLEEVE);
+    rows.push(row("quic_rtt_loaded_to_sleeve", goal, &loaded[2], &loaded[1], p50));
     Ok(rows)
 }
 

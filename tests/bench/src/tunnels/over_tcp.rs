@@ -12,13 +12,13 @@ use crate::dataplane::{PERIOD, WeaveNetwork};
 use crate::rows::{Goal, Row};
 
 /// The part of its speed over UDP that QUIC must reach over TCP.
-const OVER_TCP_SHARE: f64 = 0.5;
+const OVER_TCP_SHARE: f64 = 0.93;
 /// The speed of the slow path in Mb/s.
 const SLOW_MEGABITS: f64 = 100.0;
 /// The part of the slow path that a stream must fill. A short queue must not leave the path idle.
-const SLOW_SHARE: f64 = 0.8;
+const SLOW_SHARE: f64 = 0.86;
 /// How many milliseconds a stream may add to the 99th percentile of a request on the slow path.
-const ADDED_MS: f64 = 50.0;
+const ADDED_MS: f64 = 30.0;
 
 pub(super) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
     let mut rows = vec![speed(settings, rounds)?];
