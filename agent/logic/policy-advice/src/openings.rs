@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use weave_policy::{
     Action, ClusterState, Connection, Direction, Endpoint, Peer, Pod, Policy, PortMatch, PortRange, Protocol,
-    Rule, evaluate,
+    Rule, decide,
 };
 use weave_proto::text::abridged;
 
@@ -122,8 +122,7 @@ impl<'a> Change<'a> {
         if old == new && before.namespaces == after.namespaces {
             return Vec::new();
         }
-        let policies = [old, new].concat();
-        PodChange { before, after, pod, direction, policies }.openings()
+        PodChange { before, after, pod, direction, old, new }.openings()
     }
 
     /// Returns the changed or removed policies that have no pod on which they can be tried.
@@ -153,13 +152,19 @@ struct PodChange<'a> {
     after: &'a ClusterState,
     pod: &'a Pod,
     direction: Direction,
-    /// Its old and its new policies.
-    policies: Vec<&'a Policy>,
+    /// Its policies in `before`.
+    old: Vec<&'a Policy>,
+    /// Its policies in `after`.
+    new: Vec<&'a Policy>,
 }
 
 impl<'a> PodChange<'a> {
+    fn policies(&self) -> impl Iterator<Item = &'a Policy> {
+        self.old.iter().chain(&self.new).copied()
+    }
+
     fn openings(&self) -> Vec<Opening<'a>> {
-        let patterns = BTreeSet::from_iter(self.policies.iter().flat_map(|policy| policy.domains()));
+        let patterns = BTreeSet::from_iter(self.policies().flat_map(Policy::domains));
         // One example name per pattern. An `Endpoint` borrows its names as a slice.
         let domains = Vec::from_iter(patterns.iter().map(|pattern| [pattern.representative()]));
         let mut ends = self.ends_with_addresses();
@@ -205,7 +210,7 @@ impl<'a> PodChange<'a> {
             let endpoint = Endpoint { node: Some(node), address, ..Endpoint::default() };
             ends.push(OtherEnd { name: format!("the node {}", node.host_name()), endpoint });
         }
-        for peer in self.policies.iter().flat_map(|policy| policy.peers()) {
+        for peer in self.policies().flat_map(Policy::peers) {
             let Peer::Block(block) = peer else { continue };
             for range in std::iter::once(&block.cidr).chain(&block.except) {
                 for address in [range.network(), range.broadcast()] {
@@ -235,7 +240,7 @@ impl<'a> PodChange<'a> {
     fn port_spans(&self) -> Vec<PortRange> {
         let protocols = [Protocol::Tcp, Protocol::Udp, Protocol::Sctp];
         let mut starts = BTreeSet::from(protocols.map(|protocol| (protocol, LOWEST_PORT)));
-        let rules = self.policies.iter().flat_map(|policy| policy.rules(self.direction).unwrap_or_default());
+        let rules = self.policies().flat_map(|policy| policy.rules(self.direction).unwrap_or_default());
         for port in rules.flat_map(|rule| rule.ports.iter().flatten()) {
             for PortRange { protocol, first, last } in self.numbers_of(port) {
                 starts.insert((protocol, first));
@@ -259,10 +264,17 @@ impl<'a> PodChange<'a> {
     }
 
     fn is_opened(&self, other: Endpoint<'_>, span: PortRange) -> bool {
-        self.is_allowed(self.after, other, span) && !self.is_allowed(self.before, other, span)
+        self.is_allowed(self.after, &self.new, other, span)
+            && !self.is_allowed(self.before, &self.old, other, span)
     }
 
-    fn is_allowed(&self, cluster: &ClusterState, other: Endpoint<'_>, span: PortRange) -> bool {
+    fn is_allowed(
+        &self,
+        cluster: &ClusterState,
+        policies: &[&Policy],
+        other: Endpoint<'_>,
+        span: PortRange,
+    ) -> bool {
         // The labels of a node can differ between the two states.
         let other = Endpoint { node: other.node.and_then(|node| cluster.nodes.get(&node.name)), ..other };
         let own = Endpoint::from(self.pod);
@@ -272,11 +284,7 @@ impl<'a> PodChange<'a> {
         };
 
         let connection = Connection { source, destination, protocol: span.protocol, port: span.first };
-        let verdict = evaluate(cluster, &connection);
-        match self.direction {
-            Direction::Ingress => verdict.ingress.is_allowed(),
-            Direction::Egress => verdict.egress.is_allowed(),
-        }
+        decide(cluster, policies, self.direction, &connection).is_allowed()
     }
 }
 

@@ -212,7 +212,7 @@ pub fn allowing_domains<'a>(
 
 /// Decides on a connection by the policies that apply to one of its ends, as [`ClusterState::policies_of`]
 /// returns them.
-pub(crate) fn decide<'a>(
+pub fn decide<'a>(
     cluster: &ClusterState,
     policies: &[&'a Policy],
     direction: Direction,

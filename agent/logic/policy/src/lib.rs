@@ -50,7 +50,8 @@ pub use compile::{Compiler, ipv4};
 pub use connectivity::{PodConnectivity, Reachable, connectivity, connectivity_of};
 pub use domain::{DomainName, DomainPattern, InvalidDomain};
 pub use evaluate::{
-    Connection, Decision, RuleId, Verdict, allowing_domains, evaluate, ingress_denials, restricts_port,
+    Connection, Decision, RuleId, Verdict, allowing_domains, decide, evaluate, ingress_denials,
+    restricts_port,
 };
 pub use labels::Labels;
 pub use model::{
