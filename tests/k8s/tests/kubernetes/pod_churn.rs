@@ -1,7 +1,6 @@
 //! Measures what a pod of another Node costs each agent and the API server, once the cluster has a policy.
 //!
 //! The agents and the API server are real. The test sends the requests of a Deployment, the scheduler and a kubelet.
-#![expect(clippy::print_stdout, reason = "`make scale` reads the figures")]
 
 use std::fmt::Write as _;
 use std::time::Duration;
