@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 
 use serde_json::json;
 
-const FIGURES: [&str; 7] = [
+const FIGURES: [&str; 8] = [
     "sim_gossip_change_joins",
     "sim_change_joins",
     "kernel_peer_removed",
@@ -13,6 +13,7 @@ const FIGURES: [&str; 7] = [
     "cluster_memory",
     "policies_memory",
     "agents_start",
+    "server_memory",
 ];
 
 /// Reports figures that all have this value and goal. Returns the exit code, and the number of missed goals.
