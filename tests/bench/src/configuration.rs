@@ -107,6 +107,25 @@ impl Mesh {
         duration_ms(|| self.apply())
     }
 
+    /// Returns the milliseconds in which `weave policy check` lists the connections of a file. Each of its pods has a
+    /// policy that admits the next pod.
+    fn time_check(&self) -> Result<f64> {
+        let (count, file) = (self.routes * POLICIES_PER_ROUTE, self.admin.folder().join("pods.yaml"));
+        let app = |number: usize| format!("{{app: a{}}}", number % count);
+        let objects = |number| {
+            let (own, next) = (app(number), app(number + 1));
+            format!(
+                "apiVersion: v1\nkind: Pod\nmetadata: {{name: a{number}, labels: {own}}}\n---\n\
+                 apiVersion: networking.k8s.io/v1\nkind: NetworkPolicy\nmetadata: {{name: p{number}}}\n\
+                 spec: {{podSelector: {{matchLabels: {own}}}, ingress: [{{from: [{{podSelector: {{matchLabels: {next}}}}}], ports: [{{port: 80}}]}}]}}\n"
+            )
+        };
+        fs::write(&file, Vec::from_iter((0..count).map(objects)).join("---\n"))?;
+        duration_ms(|| {
+            ensure_prints(&self.admin, &format!("policy check {}", file.display()), "TCP 80", count)
+        })
+    }
+
     fn export(&self) -> Result<()> {
         self.admin.weave(&["export", "--force", &self.directory()])?;
         let exported = fs::read_to_string(format!("{}/mesh.yaml", self.directory()))?;
@@ -132,6 +151,7 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
     }
     rows.push(meshes.compare("apply_dry_run_300", 8.7, Mesh::time_dry_run)?);
     rows.push(meshes.compare("apply_300", 3.5, Mesh::time_apply)?);
+    rows.push(meshes.compare("policy_check_files_300", 9.0, Mesh::time_check)?);
     rows.push(meshes.time("export_300", 1.45, Mesh::export)?);
     Ok(rows)
 }

@@ -128,6 +128,14 @@ impl Node {
         Ok(())
     }
 
+    /// Runs `weave attach` and `weave detach` for one more container.
+    fn attach_by_hand(&self) -> Result<()> {
+        for command in ["attach", "detach"] {
+            ensure_prints(&self.host, &format!("{command} {}", self.spare[0].name()), "10.", 1)?;
+        }
+        Ok(())
+    }
+
     fn restart(&self) -> Result<()> {
         self.host.stop_agent()?;
         self.host.relaunch()?;
@@ -210,6 +218,7 @@ fn time_commands(nodes: &Sizes<Node>) -> Result<Vec<Row>> {
         nodes.time("policy_why_1000", 6.5, |node| node.explain("policy why", ":80", "shop/own"))?,
         nodes.time("trace_1000", 2.5, |node| node.explain("trace", "", "shop/own"))?,
         nodes.time("doctor_1000", 2.5, Node::diagnose)?,
+        nodes.time("attach_command_1000", 5.0, Node::attach_by_hand)?,
         nodes.time("restart_1000", 6.5, Node::restart)?,
     ])
 }

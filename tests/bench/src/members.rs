@@ -59,15 +59,29 @@ impl Mesh {
         ensure_prints(admin, &format!("policy apply {} --yes", file.display()), &applied, 1)
     }
 
-    /// Adds the spare node and revokes it. Returns the milliseconds from the invitation until the node is ready.
-    fn time_join(&self) -> Result<f64> {
-        let duration = duration_ms(|| self.spare.join(&self.hosts[0].invite(&[])?, &[]))?;
+    /// Changes a setting for which every agent restarts.
+    fn set_domain(&self) -> Result<()> {
+        let line = format!("set dns-domain=change{}.internal", self.changes.replace(self.changes.get() + 1));
+        ensure_prints(&self.hosts[0], &line, &format!("All {} nodes have applied", self.hosts.len()), 1)
+    }
+
+    /// Adds the spare node and revokes it.
+    fn join_and_revoke(&self) -> Result<Turnover> {
+        let join_ms = duration_ms(|| self.spare.join(&self.hosts[0].invite(&[])?, &[]))?;
         self.spare.stop_agent()?;
-        self.hosts[0].weave(&["revoke", self.spare.name(), "--yes"])?;
+        let revoke_ms =
+            duration_ms(|| self.hosts[0].weave(&["revoke", self.spare.name(), "--yes"]).map(drop))?;
         self.spare.power_off()?;
         self.spare.wipe()?;
-        self.spare.power_on().map(|()| duration)
+        self.spare.power_on()?;
+        Ok(Turnover { join_ms, revoke_ms })
     }
+}
+
+struct Turnover {
+    /// From the invitation until the node is ready.
+    join_ms: f64,
+    revoke_ms: f64,
 }
 
 pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
@@ -82,6 +96,8 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
         })?,
         meshes.time("check_20", 1.5, Mesh::check_paths)?,
         meshes.time("policy_apply_20", 5.0, Mesh::apply_policy)?,
-        meshes.compare("join_20", 4.2, Mesh::time_join)?,
+        meshes.compare("join_20", 4.2, |mesh| Ok(mesh.join_and_revoke()?.join_ms))?,
+        meshes.compare("revoke_20", 1.15, |mesh| Ok(mesh.join_and_revoke()?.revoke_ms))?,
+        meshes.time("set_20", 13.0, Mesh::set_domain)?,
     ])
 }
