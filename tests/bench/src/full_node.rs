@@ -218,7 +218,7 @@ fn time_commands(nodes: &Sizes<Node>) -> Result<Vec<Row>> {
         nodes.time("policy_why_1000", 6.5, |node| node.explain("policy why", ":80", "shop/own"))?,
         nodes.time("trace_1000", 2.5, |node| node.explain("trace", "", "shop/own"))?,
         nodes.time("doctor_1000", 2.5, Node::diagnose)?,
-        nodes.time("attach_command_1000", 5.0, Node::attach_by_hand)?,
+        nodes.time("attach_command_1000", 4.4, Node::attach_by_hand)?,
         nodes.time("restart_1000", 6.5, Node::restart)?,
     ])
 }
