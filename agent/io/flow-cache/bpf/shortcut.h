@@ -169,9 +169,11 @@ INLINE int leave_by_vxlan(struct __sk_buff *skb, struct scratch *scratch) {
 INLINE int is_wrapped_plainly(const struct packet *wrapped, const struct packet *inner) {
     if (!are_equal(&wrapped->flow.ends, &inner->flow.ends) || differing_bits(&wrapped->macs, &inner->macs, 6))
         return 0;
-    // The checksum differs if `weave-vx` has no checksum offload. That is switched off for cards that get it wrong.
+    // If `weave-vx` has no checksum offload, the checksum is still the sum of the pseudo header. The offload is switched off for
+    // cards that get it wrong. So that sum proves nothing, even if it equals the complete checksum.
+    const __u16 unfinished = ~checksum_of(pseudo_header_sum(&wrapped->outer));
     return wrapped->segment == inner->segment && wrapped->outer.tos == outer_tos(wrapped) &&
-           wrapped->outer.udp_checksum == udp_checksum(wrapped);
+           wrapped->outer.udp_checksum != unfinished && wrapped->outer.udp_checksum == udp_checksum(wrapped);
 }
 
 // Grants a lease for the outer headers of a packet that has brought its ticket to the uplink.

@@ -7,7 +7,7 @@ use weave_netns::capture::Capture;
 use weave_netns::faulty_card::{FaultyCard, WrongChecksums};
 use weave_netns::host::UPLINK;
 use weave_netns::probe::Flow;
-use weave_netns::wait::{throughout, within};
+use weave_netns::wait::{throughout, until, within};
 use weave_netns::{Host, Lab, Pair, PathKind, eventually, run_in_lab};
 
 /// Agents test the offloads of a path with traffic every five seconds, and repeat a test that fails.
@@ -81,9 +81,11 @@ fn broken_segmentation_is_avoided_until_the_operator_repairs_it() {
         break_segmentation(lab, host)?;
         wait_for_warning(host, TURNED_OFF)?;
         pair.transfer(32 << 20)?;
-        let before = &host.status(&[])?["node"]["flow_cache"]["shortcut"];
+        let shortcut = || Ok(host.status(&[])?["node"]["flow_cache"]["shortcut"].take());
+        // The agent reads the counters once per second, together with the reason.
+        let before = until("the shortcut has ended", shortcut, |shortcut| shortcut["reason"].is_string())?;
         pair.transfer(32 << 20)?;
-        let after = &host.status(&[])?["node"]["flow_cache"]["shortcut"];
+        let after = shortcut()?;
         ensure!(
             after["sent"] == before["sent"],
             "the shortcut uses the NIC's offloads: {before}, then {after}"

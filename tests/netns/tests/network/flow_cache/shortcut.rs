@@ -293,6 +293,70 @@ fn device_of_an_older_agent_stays_and_has_the_shortcut() {
     });
 }
 
+/// Returns a socket and a destination whose packets reach the uplink with the same outer checksum, whether or not `weave-vx` has
+/// checksum offload. The offload is on afterwards.
+fn flow_with_ambiguous_checksum(pair: &Pair) -> Result<(UdpSocket, Ipv4Addr)> {
+    /// Each socket has the right one of the 33 outer source ports by chance.
+    const MAX_SOCKETS: usize = 2000;
+    let node = pair.hosts[0].ns()?;
+    let on_cable = RawLink::listen(&*pair.hosts[1].ns()?, UPLINK)?;
+    let bind = || anyhow::Ok(pair.one.ns().enter(|| UdpSocket::bind("0.0.0.0:0"))??);
+    let outer_checksum = |sender: &UdpSocket, to: Ipv4Addr| {
+        sender.send_to(b"xxxx", (to, BACKEND_PORT))?;
+        let mut buffer = [0; 2000];
+        loop {
+            let frame = on_cable.receive(deadline(), &mut buffer)?.context("no packet is on the cable")?;
+            // An ICMP error ends with the same data.
+            if frame.ends_with(b"xxxx") && frame.len() == INNER_UDP + 12 {
+                return anyhow::Ok(u32::from(u16::from_be_bytes([
+                    frame[OUTER_UDP + 6],
+                    frame[OUTER_UDP + 7],
+                ])));
+            }
+        }
+    };
+
+    let sender = bind()?;
+    let pod = pair.other.address();
+    node.run("ethtool -K weave-vx tx off")?;
+    let unfinished = outer_checksum(&sender, pod)?;
+    node.run("ethtool -K weave-vx tx on")?;
+    let complete = outer_checksum(&sender, pod)?;
+    // The complete checksum grows with the inner destination, modulo 0xffff.
+    let low_half = ((pod.to_bits() & 0xffff) + unfinished + 0xffff - complete) % 0xffff;
+    let to = Ipv4Addr::from_bits(pod.to_bits() & !0xffff | low_half);
+    for _ in 0..MAX_SOCKETS {
+        let sender = bind()?;
+        if outer_checksum(&sender, to)? == unfinished {
+            return Ok((sender, to));
+        }
+    }
+    anyhow::bail!("no flow to {to} has the checksum {unfinished:x}")
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn checksum_that_is_right_by_chance_begins_no_lease_without_offload() {
+    run_in_lab(|lab| {
+        let pair = wired_pair(lab, &[])?;
+        let a = &pair.hosts[0];
+        let (sender, ambiguous) = flow_with_ambiguous_checksum(&pair)?;
+        let passing_firewall = |to: Ipv4Addr| {
+            let before = counter(a, "output")?;
+            (0..SAMPLE).try_for_each(|_| sender.send_to(b"xxxx", (to, BACKEND_PORT)).map(drop))?;
+            Ok(counter(a, "output")? - before)
+        };
+        let usual = || passing_firewall(pair.other.address());
+        until("a usual flow takes the shortcut", usual, |passed| *passed < SAMPLE / 2)?;
+
+        a.ns()?.run("ethtool -K weave-vx tx off")?;
+        pause(END_OF_LEASES);
+        let passed = passing_firewall(ambiguous)?;
+        ensure!(passed >= SAMPLE, "only {passed} of {SAMPLE} packets pass the firewall");
+        Ok(())
+    });
+}
+
 /// Returns a copy of a frame with other bits in one byte. The checksum of the outer IP header is right, unless it has that byte.
 fn with_flipped(frame: &[u8], at: usize, bits: u8) -> Result<Vec<u8>> {
     let mut frame = frame.to_vec();
