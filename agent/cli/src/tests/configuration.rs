@@ -33,7 +33,12 @@ impl Admin {
     fn new() -> Self {
         let api = json!({"type": "workload", "namespace": "billing", "name": "api", "kind": "Pod"});
         let ends = json!([api, {"type": "outside", "address": "203.0.113.7"}]);
-        let table = json!({"ends": ends, "rows": [[0, 1, "TCP", 443, null, [7, unix_time(), unix_time()]]]});
+        Self::with_flows(
+            &json!({"ends": ends, "rows": [[0, 1, "TCP", 443, null, [7, unix_time(), unix_time()]]]}),
+        )
+    }
+
+    fn with_flows(table: &Value) -> Self {
         let flows = json!({"started": 1, "flows": table, "pending": 0, "now": unix_time(), "losses": []});
         let agent = FakeAgent::with_policies(sample(), &ClusterState::default()).with_flows(flows);
 
@@ -359,6 +364,16 @@ fn dry_run_shows_the_difference_and_its_effects() {
     admin.check("route add 203.0.113.0/24 --via no --dry-run", Exit::WouldChange, "would send 1 of 1");
     admin.check("route remove default --from billing --dry-run", Exit::WouldChange, "its own node");
     assert_eq!(admin.commits(), 1);
+}
+
+#[test]
+fn dry_run_without_flows_says_that_it_has_tried_none() {
+    let admin = Admin::with_flows(&json!({"ends": [], "rows": []}));
+    admin.check(
+        "route add 203.0.113.0/24 --via hub --dry-run",
+        Exit::WouldChange,
+        "No flows have been observed",
+    );
 }
 
 #[test]
