@@ -230,14 +230,14 @@ scale-policies: build k8s-downloads ## show what a pod costs NODES=100 real agen
 PARTS ?=
 ROUNDS ?= 7
 
-bench: build $(if $(filter peers,$(PARTS)),bench-tools) ## compare the speed with hand-made networks; writes target/bench.json (root)
+bench: build $(if $(filter peers docker,$(PARTS)),bench-tools) ## compare the speed with hand-made networks; writes target/bench.json (root)
 	$(BUILD_RELEASE) -p weave-bench --bin bench
 	target/release/bench --rounds $(ROUNDS) $(PARTS)
 
 bench-instructions: prerequisites ## count the instructions per packet of encrypted tunnels, and compare them with budgets
 	$(CARGO_AS_USER) bench $(LOCKED) -p weave-sleeve --bench instructions
 
-bench-tools: prerequisites ## download the networks with which `make bench PARTS=peers` compares weave (root)
+bench-tools: prerequisites ## download the programs that `make bench PARTS="peers docker"` needs (root)
 	tests/bench/fetch-peers.sh
 	tests/netns/fetch-runtimes.sh
 

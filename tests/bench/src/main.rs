@@ -9,6 +9,7 @@
 mod attachment;
 mod configuration;
 mod dataplane;
+mod docker;
 mod domains;
 mod exits;
 mod flow_log;
@@ -55,6 +56,8 @@ enum Part {
     Attachment,
     /// ADD, DEL and commands next to many containers against few.
     FullNode,
+    /// `docker run` next to many containers against few, and against Docker's own bridge.
+    Docker,
     /// Many separate networks against few.
     Networks,
     /// Many published ports against few.
@@ -79,7 +82,7 @@ enum Part {
     Multicast,
     /// Tunnels in user space against fastdp.
     Tunnels(Vec<Group>),
-    /// A stream through an exit node against one to a pod on that node.
+    /// A stream through an exit node against one to a pod on that node, and the failover of many routes against few.
     Exits,
     /// The pause of encrypted packets at an update, against its budget.
     Updates,
@@ -95,10 +98,12 @@ parts: handmade   the hand-made network against the underlay (needs no agent; no
                   dataplane:floods, dataplane:trips, dataplane:connections
        cni        ADD and DEL against Debian's bridge and host-local plugins
        full-node  ADD, DEL, DNS lookups, commands and a restart with 1,000 containers against 100
+       docker     `docker run` with 100 containers against 10, and against Docker's bridge
+                  (not among the defaults)
        networks   new connections, ADD and DEL with 100 separate networks against 10
        ports      new connections and ADD with 1,000 published ports against 100
        config     routes, `weave apply` and `weave export` with 60 routes and 300 policies against 6 and 30
-       members    commands and a join in a locked mesh of 20 nodes against 2
+       members    commands, a join, a gateway and a new secret in a locked mesh of 20 nodes against 2
        readers    `weave flows`, the map, and suggested policies with 3,000 flows against 300
        tunnels    sleeve, quic and relay against fastdp; subsets:
                   tunnels:streams, tunnels:floods, tunnels:trips, tunnels:calls,
@@ -111,7 +116,7 @@ parts: handmade   the hand-made network against the underlay (needs no agent; no
        policies   1,000 network policies for 10,000 pods against budgets, and against no policies
        flows      the flow log against agents without one; its memory and disk against budgets
        domains    DNS lookups under a policy with domain names against budgets
-       exits      a stream through an exit node against one to a pod on that node
+       exits      a stream through an exit node against one to a pod on that node; a failover of 60 routes against 6
        updates    the pause of encrypted packets at a restart, a handover and `weave set`
        rest       memory and processor time of an idle agent against budgets";
 
@@ -139,6 +144,7 @@ fn run() -> Result<()> {
             Part::DataPlane(measurements) => dataplane::ours(&settings, plan.rounds, measurements),
             Part::Attachment => attachment::measure(&settings, plan.rounds),
             Part::FullNode => full_node::measure(&settings, plan.rounds),
+            Part::Docker => docker::measure(&settings, plan.rounds),
             Part::Networks => full_node::measure_networks(&settings, plan.rounds),
             Part::Ports => ports::measure(&settings, plan.rounds),
             Part::Configuration => configuration::measure(&settings, plan.rounds),
@@ -177,6 +183,7 @@ fn plan(mut arguments: impl Iterator<Item = String>) -> Result<Plan> {
             "dataplane" => plan.parts.push(Part::DataPlane(&Measurement::ALL)),
             "cni" => plan.parts.push(Part::Attachment),
             "full-node" => plan.parts.push(Part::FullNode),
+            "docker" => plan.parts.push(Part::Docker),
             "networks" => plan.parts.push(Part::Networks),
             "ports" => plan.parts.push(Part::Ports),
             "config" => plan.parts.push(Part::Configuration),
