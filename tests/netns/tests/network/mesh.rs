@@ -437,8 +437,11 @@ fn timed_renumbered_nodes_reconnect_within_seconds_after_dns_is_updated() {
         };
         eventually("the pods connect", check)?;
         let new = |host: &Host| Ipv4Addr::from(u32::from(host.address()) + 100);
+        // All old addresses end first. An agent that still had its own would follow a peer's packets to the new one.
         for host in &hosts {
             host.ns()?.ip(&format!("addr del {}/24 dev {UPLINK}", host.address()))?;
+        }
+        for host in &hosts {
             host.ns()?.ip(&format!("addr add {}/24 dev {UPLINK}", new(host)))?;
         }
         // The agents resolve the names again, and still get the old addresses.
