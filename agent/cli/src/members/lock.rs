@@ -36,7 +36,7 @@ pub(crate) const LOCK: &str = "\
 Lock this mesh, so that it admits only its present nodes and those that `weave invite` invites. This node becomes the admin \
 node. Connections last, and the commands of `weave token` admit no further nodes.
 
-The command first lists the nodes, and admits exactly these.";
+The command first lists the nodes, and admits exactly these. After `weave unlock`, run it on the former admin node.";
 
 pub(crate) const UNLOCK: &str = "\
 Unlock this mesh, so that the mesh secret alone admits a node. Revoked nodes and all old invitations have that secret. \
@@ -55,6 +55,14 @@ pub(crate) fn lock(
         let admin = admin_name(&status);
         terminal.print_line(&format!("The mesh is locked already. Its admin node is {admin}."))?;
         return Ok(Outcome::unchanged());
+    }
+
+    if status.membership.as_ref().and_then(|list| list.admin).is_some_and(|admin| admin != status.name) {
+        return Err(CommandError::failed(format!(
+            "this mesh was locked before, so only its admin node {} can lock it again: run the command there. \
+             If that node is lost, see `weave admin --help`",
+            admin_name(&status)
+        )));
     }
 
     let mut preview = lock_preview(agent, IN_KUBERNETES)?;

@@ -65,6 +65,7 @@ fn lock_unlock_and_going_back_lose_no_connection() {
         ensure_cannot_join(&stranger, &token, "weave invite")?;
 
         first.weave(&["unlock", "--yes"])?;
+        outdated.ensure_fails(&["lock"], "only its admin node first can lock it again")?;
         stranger.join(&token, &[])?;
         for (host, peer) in [(&outdated, &first), (&first, &outdated)] {
             replace_agent(host, Released)?;
