@@ -43,6 +43,12 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
         admin.stop_agent()?;
         admin.relaunch()
     })?;
+    // A flow that has lost messages waits for their echoes when it ends. So all of them end at once.
+    std::thread::scope(|scope| {
+        for busy_pod in busy_pods {
+            scope.spawn(|| drop(busy_pod));
+        }
+    });
     Ok(vec![restart, handover, set, busy])
 }
 
