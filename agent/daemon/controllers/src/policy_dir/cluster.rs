@@ -6,12 +6,50 @@ use std::net::IpAddr;
 use weave_node::policy::ContainerNames;
 use weave_policy::{ClusterState, Node, ObjectName, Pod};
 use weave_proto::peer::labels::LabelledContainer;
-use weave_proto::{Ipv6Range, PeerName};
+use weave_proto::{Cidr, Ipv6Range, PeerName};
 use weave_router::NodeSnapshot;
 
 use super::content::FolderPolicies;
 use super::node_names::HostNames;
 use crate::identity::{LocalContainer, to_pod};
+
+/// What the objects for the nodes are made from. In a large mesh, comparing this is much faster than making them.
+#[derive(PartialEq, Eq)]
+pub(super) struct Nodes {
+    /// A node gets only its overlay addresses.
+    addresses: Vec<(PeerName, IpAddr)>,
+    ipv6: Option<Ipv6Range>,
+    /// The ranges of the peers that list their containers. Any other address in these ranges is a container whose labels
+    /// have not arrived.
+    labelled_ranges: Vec<Cidr>,
+    names: HostNames,
+}
+
+impl Nodes {
+    pub(super) fn new(
+        me: PeerName,
+        snapshot: Option<&NodeSnapshot>,
+        labelling_peers: &BTreeMap<PeerName, Vec<IpAddr>>,
+        names: HostNames,
+    ) -> Self {
+        let mut nodes = Self { addresses: Vec::new(), ipv6: None, labelled_ranges: Vec::new(), names };
+        let Some(snapshot) = snapshot else { return nodes };
+        nodes.ipv6 = snapshot.ipv6;
+        nodes
+            .addresses
+            .extend(snapshot.address.iter().chain(&snapshot.extra_addresses).map(|&own| (me, own)));
+        for route in &snapshot.table.routes {
+            nodes.addresses.push((route.peer, route.overlay));
+            let in_range = |range: &Cidr| snapshot.peer_extra_addresses.range(range.first()..=range.last());
+            nodes.addresses.extend(route.ranges.iter().flat_map(in_range).map(|&extra| (route.peer, extra)));
+            if labelling_peers.contains_key(&route.peer) {
+                let twins = route.ranges.iter().filter_map(|&range| snapshot.ipv6?.part(range));
+                nodes.labelled_ranges.extend(route.ranges.iter().copied().chain(twins));
+            }
+        }
+        nodes
+    }
+}
 
 /// The objects for the policy engine.
 pub(super) struct Objects {
@@ -24,12 +62,10 @@ pub(super) struct Objects {
 }
 
 impl Objects {
-    /// Returns the objects of the folder, and a node for each peer. A node gets only its overlay
-    /// addresses. `snapshot` is `None` until the router has published one.
+    /// Returns the objects of the folder. `snapshot` is `None` until the router has published one.
     pub(super) fn new(folder: FolderPolicies, me: PeerName, snapshot: Option<&NodeSnapshot>) -> Self {
         let FolderPolicies { policies, namespaces } = folder;
-        let container_ranges = Some(BTreeSet::new());
-        let cluster = ClusterState { policies, namespaces, container_ranges, ..ClusterState::default() };
+        let cluster = ClusterState { policies, namespaces, ..ClusterState::default() };
         let mut objects =
             Self { cluster, names: ContainerNames::default(), pending: BTreeSet::new(), me, ipv6: None };
         if let Some(snapshot) = snapshot {
@@ -37,50 +73,22 @@ impl Objects {
             // The agent's own DNS server listens at the node's address.
             objects.cluster.resolvers.extend(snapshot.address);
             objects.cluster.resolvers.insert(weave_proto::ports::DNS_ADDRESS.into());
-            for &own in snapshot.address.iter().chain(&snapshot.extra_addresses) {
-                objects.add_node_address(me, own);
-            }
-            for route in &snapshot.table.routes {
-                objects.add_node_address(route.peer, route.overlay);
-                let extra_addresses = &snapshot.peer_extra_addresses;
-                for &address in
-                    route.ranges.iter().flat_map(|range| extra_addresses.range(range.first()..=range.last()))
-                {
-                    objects.add_node_address(route.peer, address);
-                }
-            }
         }
         objects
     }
 
-    /// Adds the ranges of the peers that list their containers. Any other address in
-    /// these ranges is a container whose labels have not arrived.
-    pub(super) fn add_labelling_peers(
-        &mut self,
-        peers: &BTreeMap<PeerName, Vec<IpAddr>>,
-        snapshot: &NodeSnapshot,
-    ) {
-        for route in &snapshot.dual_stack_table().routes {
-            if peers.contains_key(&route.peer) {
-                let ranges = self.cluster.container_ranges.get_or_insert_default();
-                for &range in route.ranges.iter() {
-                    ranges.insert(range.into());
-                }
-            }
+    /// Adds a labelled node for each peer, also for those that have no route yet.
+    pub(super) fn add_nodes(&mut self, nodes: &Nodes) {
+        for &(peer, address) in &nodes.addresses {
+            let addresses = self.with_twin(address);
+            self.node_mut(peer).addresses.extend(addresses);
         }
-    }
-
-    fn add_node_address(&mut self, peer: PeerName, address: IpAddr) {
-        let addresses = self.with_twin(address);
-        self.node_mut(peer).addresses.extend(addresses);
-    }
-
-    /// Labels the nodes, and adds those that have no route yet.
-    pub(super) fn name_nodes(&mut self, names: HostNames) {
-        for (peer, nickname) in names.nicknames {
-            self.node_mut(peer).nickname = Some(nickname);
+        for (peer, nickname) in &nodes.names.nicknames {
+            self.node_mut(*peer).nickname = Some(nickname.clone());
         }
-        self.cluster.label_nodes(names.naming);
+        self.cluster.label_nodes(nodes.names.naming);
+        self.cluster.container_ranges =
+            Some(nodes.labelled_ranges.iter().map(|&range| range.into()).collect());
     }
 
     fn node_mut(&mut self, peer: PeerName) -> &mut Node {

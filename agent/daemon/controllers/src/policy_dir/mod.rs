@@ -55,7 +55,7 @@ use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::{NodeSnapshot, Router};
 use weave_state_files::data_dir::DataFile;
 
-use self::cluster::Objects;
+use self::cluster::{Nodes, Objects};
 use self::containers::KnownContainers;
 use self::content::FolderPolicies;
 pub use self::folder::{Folder, FolderContent};
@@ -120,8 +120,8 @@ impl MeshSnapshot {
 struct EngineState {
     host_resolvers: watch::Receiver<BTreeSet<IpAddr>>,
     changed_containers: ChangedKeys<(AttachmentKey, IpAddr)>,
-    /// What the engine has: the objects other than containers, and the containers.
-    sent: Option<(ClusterState, KnownContainers)>,
+    /// What the engine has: the nodes, the containers, and all other objects.
+    sent: Option<(Nodes, KnownContainers, ClusterState)>,
     known_networks: KnownNetworks,
     /// See [`networks::allowed_outside`].
     allowed_outside: BTreeSet<IpAddr>,
@@ -318,10 +318,9 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
 
         let mut objects = Objects::new(in_force.unwrap_or_default(), self.me, snapshot.as_ref());
         if let Some(snapshot) = &*snapshot {
-            objects.add_labelling_peers(&peers, snapshot);
             objects.cluster.separation = is_separating.then(|| containers.separation(self.me, snapshot));
         }
-        objects.name_nodes(host_names);
+        let nodes = Nodes::new(self.me, snapshot.as_ref(), &peers, host_names);
         objects.cluster.resolvers.extend(host_resolvers.borrow_and_update().iter());
 
         let changed: BTreeSet<_> = changed_containers.take().into_iter().map(|(key, _)| key).collect();
@@ -341,11 +340,12 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
             separation.unlabelled.clear();
         }
         let removed = match sent {
-            Some((earlier, known)) if *earlier == others => {
+            Some((sent_nodes, known, sent_others)) if *sent_nodes == nodes && *sent_others == others => {
                 Some(known.add_changed(&mut objects, with_pods, &changed, remote))
             }
             Some(_) | None => {
-                *sent = Some((others, KnownContainers::add_all(&mut objects, with_pods, remote)));
+                objects.add_nodes(&nodes);
+                *sent = Some((nodes, KnownContainers::add_all(&mut objects, with_pods, remote), others));
                 allowed_outside.clear();
                 None
             }

@@ -4,6 +4,7 @@ use weave_policy::NodeNaming;
 use weave_proto::PeerName;
 use weave_router::Router;
 
+#[derive(PartialEq, Eq)]
 pub(super) struct HostNames {
     pub(super) nicknames: Vec<(PeerName, String)>,
     pub(super) naming: NodeNaming,
