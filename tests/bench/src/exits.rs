@@ -23,7 +23,7 @@ pub(crate) fn measure(settings: &Settings, rounds: usize) -> Result<Vec<Row>> {
         row("exit_tcp_sleeve", settings, rounds, &[], 0.82)?,
         Sizes::new(USUAL_ROUTES, rounds, |routes| Redundant::start(settings, routes))?.compare(
             "exit_failover_60",
-            1.3,
+            1.1,
             Redundant::time_failover,
         )?,
     ])
