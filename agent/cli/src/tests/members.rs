@@ -100,8 +100,8 @@ fn lock_names_the_agents_that_keep_no_member_list() {
 #[test]
 fn lock_after_an_unlock_names_the_admin_node_before_it_asks() {
     let node = unlocked_node(|_| {});
-    node.agent.change_list(|list| (list.admin, list.admin_nickname) = (Some(peer(2)), Some(nickname(2))));
-    check(&node, "lock", Exit::Failed, &["only its admin node node2 can lock it again"]);
+    node.agent.change_list(|list| list.admin = Some(peer(2)));
+    check(&node, "lock", Exit::Failed, &[&format!("only its admin node {} can lock it again", peer(2))]);
     node.agent.change_list(|list| list.admin = Some(peer(1)));
     check(&node, "lock --yes", Exit::Done, &["The mesh is locked"]);
 }
