@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use rustix::net::{RecvFlags, recv};
 use tokio::io::AsyncWriteExt;
 use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use weave_proto::local::cni::{Answer, Call, CniError, ErrorCode, SOCKET};
@@ -75,9 +76,9 @@ impl<A: AddressAllocator, P: PortManager> Server<A, P> {
         Ok(Self { cni, listener })
     }
 
-    /// Performs pending DELs and frees stale addresses, then accepts requests until `stop` is done. Waits for
+    /// Performs pending DELs and frees stale addresses, then accepts requests until `is_stopping` is true or closed. Waits for
     /// running requests at the end, for at most [`SHUTDOWN_TIMEOUT`].
-    pub async fn run(self, stop: impl Future<Output = ()>) {
+    pub async fn run(self, is_stopping: watch::Receiver<bool>) {
         self.cni.run_pending_dels().await;
         self.cni.free_stale_addresses().await;
         self.cni.remove_stale_names().await;
@@ -94,17 +95,19 @@ impl<A: AddressAllocator, P: PortManager> Server<A, P> {
         let cni = Arc::clone(&self.cni);
         let _reserving =
             weave_os::task::spawn("port reservations", async move { cni.restore_reservations().await });
+        let mut stop = is_stopping.clone();
+        let stop = async move { stop.wait_for(|is_stopping| *is_stopping).await.map(drop) };
         tokio::pin!(stop, cleanup, expiry);
         loop {
             tokio::select! {
-                () = &mut stop => break,
+                _ = &mut stop => break,
                 Some(finished) = requests.join_next() => log_panic(finished),
                 () = &mut cleanup => break,
                 () = &mut expiry => break,
                 accepted = self.listener.accept(), if requests.len() < MAX_REQUESTS => match accepted {
                     Ok((stream, _)) => {
-                        let cni = Arc::clone(&self.cni);
-                        requests.spawn(async move { serve(&cni, stream).await });
+                        let (cni, is_stopping) = (Arc::clone(&self.cni), is_stopping.clone());
+                        requests.spawn(async move { serve(&cni, stream, &is_stopping).await });
                     }
                     Err(error) => {
                         tracing::warn!(%error, "cannot accept a connection of the CNI shim");
@@ -140,7 +143,11 @@ fn listen(run_dir: &Path) -> io::Result<UnixListener> {
 }
 
 /// Reads a request, performs it, and sends the answer.
-async fn serve<A: AddressAllocator, P: PortManager>(cni: &Cni<A, P>, mut stream: UnixStream) {
+async fn serve<A: AddressAllocator, P: PortManager>(
+    cni: &Cni<A, P>,
+    mut stream: UnixStream,
+    is_stopping: &watch::Receiver<bool>,
+) {
     let (request, pod) = match read_request(&stream).await {
         Ok(received) => received,
         Err(error) => {
@@ -156,7 +163,11 @@ async fn serve<A: AddressAllocator, P: PortManager>(cni: &Cni<A, P>, mut stream:
     let answer = perform(cni, &request.call, &pod, ShimConnection(&stream)).await;
     recorder().count_cni(verb(&request.call), answer.is_ok(), started.elapsed());
 
-    let answer = answer.unwrap_or_else(Answer::Refused);
+    let answer = answer.unwrap_or_else(|error| {
+        // Any step can fail because a task has ended with the agent. With this code, the shim asks the next agent.
+        let code = if *is_stopping.borrow() { ErrorCode::TryAgain } else { error.code };
+        Answer::Refused(CniError { code, ..error })
+    });
     let sent = send(&mut stream, &answer).await;
     if let Err(error) = &sent {
         tracing::debug!(%error, "cannot answer the CNI shim");

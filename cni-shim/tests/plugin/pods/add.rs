@@ -291,6 +291,29 @@ fn add_is_undone_if_the_shim_disconnects() {
 
 #[test]
 #[ignore = "needs root: make test"]
+fn add_that_fails_while_the_agent_stops_may_be_repeated() {
+    let mut node = Node::new();
+    let (pod, conf) = (TempNetns::new(), node.conf("1.0.0"));
+    let refused = std::thread::scope(|scope| {
+        let paused = node.agent.ports().pause();
+        let add = scope.spawn(|| node.cni("ADD", "pod", &pod.path(), &conf));
+        until("the ADD is under way", || node.agent.addresses().allocations().len(), |count| *count == 1);
+        node.begin_to_stop();
+        node.agent.ports().fail_with(Some("the task has ended"));
+        drop(paused);
+        add.join().unwrap()
+    });
+    let (code, text) = refused.error();
+    assert!(code == 11 && text.contains("the task has ended"), "{code}: {text}");
+
+    node.stop();
+    node.agent.ports().fail_with(None);
+    node.start();
+    node.cni("ADD", "pod", &pod.path(), &conf).result();
+}
+
+#[test]
+#[ignore = "needs root: make test"]
 fn fifty_pods_can_be_added_at_once() {
     let node = Node::new();
     let pods: Vec<_> = (0..50).map(|number| (format!("pod{number}"), TempNetns::new())).collect();

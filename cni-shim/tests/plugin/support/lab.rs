@@ -34,7 +34,7 @@ pub(crate) struct Node {
 }
 
 struct RunningServer {
-    stop: tokio::sync::oneshot::Sender<()>,
+    stop: tokio::sync::watch::Sender<bool>,
     thread: JoinHandle<()>,
 }
 
@@ -94,7 +94,7 @@ impl Node {
 
     /// Starts the agent's server, and waits until it answers.
     pub(crate) fn start(&mut self) {
-        let (stop, stopped) = tokio::sync::oneshot::channel();
+        let (stop, stopped) = tokio::sync::watch::channel(false);
         let (ready, is_ready) = mpsc::channel();
         let agent = Arc::clone(&self.agent);
         let serve = move || {
@@ -103,9 +103,7 @@ impl Node {
             runtime.block_on(async {
                 let server = Server::bind(Arc::clone(&agent)).unwrap();
                 ready.send(()).unwrap();
-                let serving = server.run(async {
-                    let _dropped = stopped.await;
-                });
+                let serving = server.run(stopped);
                 tokio::select! {
                     () = serving => {}
                     watching = pending_dels::watch(agent) => watching.unwrap(),
@@ -125,10 +123,15 @@ impl Node {
         assert_ne!(stream.read(&mut [0; 4096]).unwrap(), 0);
     }
 
+    /// Tells the server that the agent is stopping. It still finishes its requests.
+    pub(crate) fn begin_to_stop(&self) {
+        self.server.as_ref().unwrap().stop.send_replace(true);
+    }
+
     /// Stops the agent's server.
     pub(crate) fn stop(&mut self) {
         if let Some(RunningServer { stop, thread }) = self.server.take() {
-            let _stopped_already = stop.send(());
+            stop.send_replace(true);
             thread.join().unwrap();
         }
     }
@@ -177,7 +180,7 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         if let Some(RunningServer { stop, thread }) = self.server.take() {
-            let _stopped_already = stop.send(());
+            stop.send_replace(true);
             let _panicked_already = thread.join();
         }
     }

@@ -186,13 +186,8 @@ impl Wiring {
     fn spawn_cni_socket(&mut self, cni: Arc<Cni<AllocatorAdapter, NodeAdapter>>) -> Result<()> {
         let server = Server::bind(Arc::clone(&cni))
             .with_context(|| format!("cannot create the CNI socket in {}", self.paths.run_dir.display()))?;
-        let mut shutdown = self.shutdown.clone();
-        let stopping = async move {
-            // An error means that the agent is gone, which also stops the server.
-            let _ = shutdown.wait_for(|is_stopping| *is_stopping).await;
-        };
         // At shutdown, the server finishes its requests, because a refused ADD must remove its device.
-        self.spawn_with_cleanup("the CNI socket", EarlyEnd::Unexpected, server.run(stopping));
+        self.spawn_with_cleanup("the CNI socket", EarlyEnd::Unexpected, server.run(self.shutdown.clone()));
 
         self.spawn("the watch for pending DELs", async move {
             pending_dels::watch(cni).await.context("cannot watch the directory of pending DELs")?;
