@@ -1,6 +1,7 @@
 //! The task that keeps the identities up to date, and shares those of this node with all peers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -15,7 +16,9 @@ use weave_policy::ipv4;
 use weave_proto::identity::IdentityTable;
 use weave_proto::local::cni::{AttachmentKey, ContainerDescription};
 use weave_proto::networks::network_labels;
-use weave_proto::peer::labels::{LabelledContainer, MAX_CONTAINERS, MAX_EXTRA_ADDRESSES, NodeLabels};
+use weave_proto::peer::labels::{
+    ContainerLabels, LabelledContainer, MAX_CONTAINERS, MAX_EXTRA_ADDRESSES, NodeLabels,
+};
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::{NodeSnapshot, Router};
 
@@ -50,6 +53,7 @@ struct LocalState {
 enum Change {
     Local,
     Remote,
+    Both,
 }
 
 /// Derives the identities of this node's containers, and merges them with those that the peers list.
@@ -76,22 +80,27 @@ impl IdentityTracker {
         let mut failing = self.identities.failing.subscribe();
         let mut table_changes = self.identities.table();
         let mut state = LocalState::default();
-        let mut change = Change::Local;
+        let mut change = Change::Both;
+        let mut remote_unlabelled = BTreeMap::new();
         let (changed_allocations, changed_files) = (self.allocations.changes(), self.attachments.changes());
         let mut outdated: BTreeSet<_> = self.attachments.list().iter().map(|file| file.key.clone()).collect();
         outdated
             .extend(self.allocations.subscribe().borrow().iter().map(|allocation| allocation.key.clone()));
         loop {
-            if change == Change::Local {
+            if change != Change::Remote {
                 outdated.extend(changed_allocations.take().into_iter().map(|(key, _)| key));
                 outdated.extend(changed_files.take());
                 self.update_local(std::mem::take(&mut outdated), &mut state).await?;
             }
-            self.publish_table(&mut table_changes).await?;
+            let remote = self.read_remote(change).await?;
+            if let Some(remote) = &remote {
+                remote_unlabelled.clone_from(&remote.unlabelled);
+            }
+            self.publish_table(remote, remote_unlabelled.clone(), &mut table_changes)?;
             self.requests.confirm();
 
             // In a busy mesh, the last two branches are always ready, so a waiting container must come first.
-            // The last one cannot starve, because `publish_table` reads the peers' labels after any branch.
+            // The last one cannot starve, because `read_remote` looks for such a change after any branch.
             change = tokio::select! {
                 biased;
                 Some(()) = self.requests.accept() => Change::Local,
@@ -99,7 +108,7 @@ impl IdentityTracker {
                 Ok(()) = failing.changed() => Change::Local,
                 Ok(()) = self.policy_hash.changed() => Change::Local,
                 // A container loses its address if another peer takes over the ranges of this one.
-                changed = self.snapshots.changed() => changed.map(|()| Change::Local)?,
+                changed = self.snapshots.changed() => changed.map(|()| Change::Both)?,
                 changed = self.label_changes.changed() => changed.map(|()| Change::Remote)?,
             };
         }
@@ -235,17 +244,36 @@ impl IdentityTracker {
         }
     }
 
-    /// Publishes the containers of the other nodes. Updates the warning if `changes` has any change of the table.
-    async fn publish_table(&mut self, changes: &mut watch::Receiver<IdentityTable>) -> Result<()> {
+    /// Returns a table with the containers of the other nodes. `None` if they cannot have changed, because the reading takes
+    /// time for each peer and container.
+    async fn read_remote(&mut self, change: Change) -> Result<Option<IdentityTable>> {
+        if change == Change::Local && !self.label_changes.has_changed()? && !self.snapshots.has_changed()? {
+            return Ok(None);
+        }
         self.label_changes.mark_unchanged();
         let mut table = self.event_loop.read(Router::remote_identities).await?;
         table.ipv6 = self.snapshots.borrow().as_ref().and_then(|snapshot| snapshot.ipv6);
+        Ok(Some(table))
+    }
+
+    /// Publishes a new table of the other nodes, if there is one, and adds this node's containers to their `unlabelled` ones.
+    /// Updates the warning if `changes` has any change of the table.
+    fn publish_table(
+        &self,
+        remote: Option<IdentityTable>,
+        mut unlabelled: BTreeMap<IpAddr, ContainerLabels>,
+        changes: &mut watch::Receiver<IdentityTable>,
+    ) -> Result<()> {
         for LocalContainer { attached, identity, .. } in self.identities.local.borrow().values() {
             if identity.is_err() {
-                table.unlabelled.insert(attached.port.address, network_labels(&attached.networks));
+                unlabelled.insert(attached.port.address, network_labels(&attached.networks));
             }
         }
         self.identities.table.send_if_modified(|published| {
+            let Some(mut table) = remote else {
+                return std::mem::replace(&mut published.unlabelled, unlabelled) != published.unlabelled;
+            };
+            table.unlabelled = unlabelled;
             let local = std::mem::take(&mut published.local);
             let has_changed = *published != table;
             *published = table;

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use weave_node::policy::ContainerNames;
 use weave_policy::{ClusterState, Node, ObjectName, Pod};
@@ -22,7 +23,7 @@ pub(super) struct Nodes {
     /// The ranges of the peers that list their containers. Any other address in these ranges is a container whose labels
     /// have not arrived.
     labelled_ranges: Vec<Cidr>,
-    names: HostNames,
+    names: Arc<HostNames>,
 }
 
 impl Nodes {
@@ -30,7 +31,7 @@ impl Nodes {
         me: PeerName,
         snapshot: Option<&NodeSnapshot>,
         labelling_peers: &BTreeMap<PeerName, Vec<IpAddr>>,
-        names: HostNames,
+        names: Arc<HostNames>,
     ) -> Self {
         let mut nodes = Self { addresses: Vec::new(), ipv6: None, labelled_ranges: Vec::new(), names };
         let Some(snapshot) = snapshot else { return nodes };
@@ -65,7 +66,8 @@ impl Objects {
     /// Returns the objects of the folder. `snapshot` is `None` until the router has published one.
     pub(super) fn new(folder: FolderPolicies, me: PeerName, snapshot: Option<&NodeSnapshot>) -> Self {
         let FolderPolicies { policies, namespaces } = folder;
-        let cluster = ClusterState { policies, namespaces, ..ClusterState::default() };
+        let container_ranges = Some(BTreeSet::new());
+        let cluster = ClusterState { policies, namespaces, container_ranges, ..ClusterState::default() };
         let mut objects =
             Self { cluster, names: ContainerNames::default(), pending: BTreeSet::new(), me, ipv6: None };
         if let Some(snapshot) = snapshot {

@@ -102,7 +102,7 @@ struct MeshSnapshot {
     peers: BTreeMap<PeerName, Vec<IpAddr>>,
     identities: IdentityTable,
     older_peers: BTreeMap<PeerName, Nickname>,
-    host_names: node_names::HostNames,
+    host_names: Arc<node_names::HostNames>,
 }
 
 impl MeshSnapshot {
@@ -111,7 +111,7 @@ impl MeshSnapshot {
             peers: router.labelling_peers(),
             identities: router.remote_identities(),
             older_peers: router.peers_without_networks(),
-            host_names: node_names::read(router),
+            host_names: node_names::read(router).into(),
         }
     }
 }
@@ -121,7 +121,7 @@ struct EngineState {
     host_resolvers: watch::Receiver<BTreeSet<IpAddr>>,
     changed_containers: ChangedKeys<(AttachmentKey, IpAddr)>,
     /// What the engine has: the nodes, the containers, and all other objects.
-    sent: Option<(Nodes, KnownContainers, ClusterState)>,
+    sent: Option<(Option<Nodes>, KnownContainers, ClusterState)>,
     known_networks: KnownNetworks,
     /// See [`networks::allowed_outside`].
     allowed_outside: BTreeSet<IpAddr>,
@@ -234,6 +234,8 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
             known_networks: KnownNetworks::default(),
             allowed_outside: BTreeSet::new(),
         };
+        // Reading the mesh takes time for each peer and container, so a change of this node's containers uses the last reading.
+        let mut last_mesh = None;
         loop {
             let in_force = policies.current();
             self.publish_hash(in_force.as_ref());
@@ -241,9 +243,8 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
                 None if policies.folder.is_some() => self.engine.read(enforced_policies).await,
                 known => known,
             };
-            self.label_changes.mark_unchanged();
-            let mesh = self.event_loop.read(MeshSnapshot::read).await?;
-            let update = self.next_update(&mut state, &local.borrow_and_update(), mesh, in_force);
+            let mesh = self.read_mesh(last_mesh.take()).await?;
+            let update = self.next_update(&mut state, &local.borrow_and_update(), &mesh, in_force);
             let Some(EngineUpdate { objects, removed, newcomers, delay, has_snapshot }) = update else {
                 // The rules of the last run stay until the pod CIDR and the nodes are known.
                 self.snapshots.changed().await?;
@@ -283,8 +284,8 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
 
             tokio::select! {
                 biased;
-                Some(()) = self.requests.accept() => {}
-                changed = local.changed() => changed?,
+                Some(()) = self.requests.accept() => last_mesh = Some(mesh),
+                changed = local.changed() => last_mesh = changed.map(|()| Some(mesh))?,
                 changed = self.snapshots.changed() => changed?,
                 changed = self.members.changed() => changed?,
                 changed = state.host_resolvers.changed() => changed?,
@@ -294,19 +295,33 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         }
     }
 
+    /// Returns what the router knows. That is `last`, unless the router has announced a change since.
+    async fn read_mesh(&mut self, last: Option<MeshSnapshot>) -> Result<MeshSnapshot> {
+        let has_changed = self.snapshots.has_changed()?
+            || self.members.has_changed()?
+            || self.label_changes.has_changed()?;
+        if let Some(last) = last.filter(|_| !has_changed) {
+            return Ok(last);
+        }
+        self.snapshots.mark_unchanged();
+        self.members.mark_unchanged();
+        self.label_changes.mark_unchanged();
+        Ok(self.event_loop.read(MeshSnapshot::read).await?)
+    }
+
     /// Returns what the engine must get next, and informs DNS and the status. `None` while networks must be separated, and
     /// the router has published no snapshot.
     fn next_update(
-        &mut self,
+        &self,
         state: &mut EngineState,
         own: &LocalContainers,
-        mesh: MeshSnapshot,
+        mesh: &MeshSnapshot,
         in_force: Option<FolderPolicies>,
     ) -> Option<EngineUpdate> {
         let EngineState { host_resolvers, changed_containers, sent, known_networks, allowed_outside } = state;
         let MeshSnapshot { peers, identities, older_peers, host_names } = mesh;
-        let snapshot = self.snapshots.borrow_and_update();
-        let containers = Containers { local: own, remote: &identities, older_peers: &older_peers };
+        let snapshot = self.snapshots.borrow();
+        let containers = Containers { local: own, remote: identities, older_peers };
         let is_separating = containers.need_separation();
         if is_separating && snapshot.is_none() {
             return None;
@@ -320,7 +335,6 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         if let Some(snapshot) = &*snapshot {
             objects.cluster.separation = is_separating.then(|| containers.separation(self.me, snapshot));
         }
-        let nodes = Nodes::new(self.me, snapshot.as_ref(), &peers, host_names);
         objects.cluster.resolvers.extend(host_resolvers.borrow_and_update().iter());
 
         let changed: BTreeSet<_> = changed_containers.take().into_iter().map(|(key, _)| key).collect();
@@ -330,10 +344,15 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
             BTreeSet::from_iter(newcomers.into_iter().flat_map(|address| objects.with_twin(address)));
 
         let no_containers = LocalContainers::new();
-        let (with_pods, remote) = if self.expects_policies || is_separating {
-            (own, identities)
+        // An engine without rules needs neither containers nor nodes.
+        let (with_pods, remote, nodes) = if self.expects_policies || is_separating {
+            (
+                own,
+                identities.clone(),
+                Some(Nodes::new(self.me, snapshot.as_ref(), peers, Arc::clone(host_names))),
+            )
         } else {
-            (&no_containers, IdentityTable::default())
+            (&no_containers, IdentityTable::default(), None)
         };
         let mut others = objects.cluster.clone();
         if let Some(separation) = &mut others.separation {
@@ -344,7 +363,9 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
                 Some(known.add_changed(&mut objects, with_pods, &changed, remote))
             }
             Some(_) | None => {
-                objects.add_nodes(&nodes);
+                if let Some(nodes) = &nodes {
+                    objects.add_nodes(nodes);
+                }
                 *sent = Some((nodes, KnownContainers::add_all(&mut objects, with_pods, remote), others));
                 allowed_outside.clear();
                 None

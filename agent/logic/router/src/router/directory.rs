@@ -324,7 +324,9 @@ impl<C: Replicated> DirectoryState<C> {
             }
             self.listings.insert(peer, new.clone());
         }
-        mesh.outputs.extend(C::output(peer, listed));
+        if peer != self.me || C::REPORTS_OWN {
+            mesh.outputs.extend(C::output(peer, listed));
+        }
     }
 
     fn send_versions(&self, mesh: &mut Mesh<'_>, link: LinkId) {

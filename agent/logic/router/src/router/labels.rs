@@ -131,3 +131,22 @@ impl Router {
         listeners
     }
 }
+
+#[cfg(test)]
+mod tests {
+    #![expect(clippy::disallowed_methods, reason = "the virtual clock needs a start")]
+
+    use super::*;
+    use crate::Output;
+    use crate::router::status::tests::seeded;
+
+    /// Each such output makes the agent read the listings of all peers again.
+    #[test]
+    fn own_listing_is_not_reported_as_a_change_of_the_peers() {
+        let mut router = seeded(&[1, 2], &[]);
+        while router.poll_output().is_some() {}
+        router.set_labels(NodeLabels { policies: Some(7), ..NodeLabels::default() }, Instant::now());
+        assert!(router.directories.labels.listings().contains_key(&router.me));
+        assert!(std::iter::from_fn(|| router.poll_output()).all(|it| !matches!(it, Output::LabelsChanged)));
+    }
+}

@@ -17,6 +17,9 @@ pub(super) trait Replicated: Content {
 
     fn message(message: DirectoryMessage<Self>) -> Message;
 
+    /// Whether a change of this peer's own listing has an output, too.
+    const REPORTS_OWN: bool = true;
+
     /// Returns the output that reports a new or a dropped listing. `None` if only the router reads the
     /// directory.
     fn output(peer: PeerName, listed: Option<ListedPeer<Self>>) -> Option<Output>;
@@ -36,6 +39,7 @@ impl Replicated for Entries {
 
 impl Replicated for NodeLabels {
     const KIND: DirectoryKind = DirectoryKind::Labels;
+    const REPORTS_OWN: bool = false;
 
     fn message(message: DirectoryMessage<Self>) -> Message {
         Message::Labels(message)

@@ -36,6 +36,8 @@ impl Router {
                 // advertisement.
                 peers.retain(|peer| !self.removals.is_forgotten(peer.name));
                 self.persist(StoreOp::Peers(peers));
+                // The features of a peer decide what its listing means.
+                self.outputs.push_back(Output::LabelsChanged);
             }
             Event::PeersGivenUp(peers) => self.on_peers_given_up(peers),
             Event::PeersChanged(peers) => {
