@@ -14,6 +14,8 @@ use etherparse::Ethernet2Header;
 use tokio::sync::{mpsc, watch};
 use weave_kernel::names::probe_mac;
 use weave_peer::{PeerEvent, PeerNet, Secrets, Settings};
+use weave_probes::frame;
+use weave_probes::packet::Padding;
 use weave_proto::codec::advertisement_text;
 use weave_proto::names::USUAL;
 use weave_proto::peer::checkpoint::{Base, Checkpoint, CheckpointState, Owner, SignedCheckpoint};
@@ -23,6 +25,7 @@ use weave_proto::peer::{
     Message, Signer as _,
 };
 use weave_proto::{Cidr, Nickname, PeerName, PeerUid};
+use weave_sleeve::vnet::{VNET_LEN, VnetHeader};
 use weave_state_files::identity::Identity;
 use weave_topology::{DialId, LinkId};
 
@@ -48,11 +51,6 @@ const NEAR_DISTANCES: [usize; 2] = [1, 2];
 const FAR_DISTANCES: [usize; 2] = [31, 409];
 
 const VXLAN_HEADER_LEN: usize = 8;
-/// The length of a probe without its padding. `packet.rs` in `agent/logic/probes` has the layout.
-const PROBE_LEN: usize = 16;
-/// The position of a probe's kind, and the kind of a reply. A reply repeats the other bytes of the request.
-const PROBE_KIND_OFFSET: usize = 1;
-const PROBE_REPLY: u8 = 2;
 
 pub(crate) struct Mesh {
     agent: PeerName,
@@ -215,25 +213,22 @@ fn serve_probes(socket: &UdpSocket, names: &[PeerName], unprobed: &watch::Sender
     let peers_by_mac: BTreeMap<_, _> =
         (1..names.len()).map(|peer| (probe_mac(names[peer]).0, peer)).collect();
     let mut probed = BTreeSet::new();
-    // The kernel discards what does not fit, which is the padding of a request.
-    let mut packet = [0; VXLAN_HEADER_LEN + Ethernet2Header::LEN + PROBE_LEN];
+    // The packets have never been on a wire, so their checksums are unfinished.
+    let offloads = VnetHeader { needs_csum: true, ..VnetHeader::default() }.to_bytes();
+    let mut packet = [0; VXLAN_HEADER_LEN + frame::READ_LEN];
     loop {
-        socket.recv(&mut packet)?;
-        let (vxlan_header, frame) = packet.split_at(VXLAN_HEADER_LEN);
-        let (request_header, request) = Ethernet2Header::from_slice(frame)?;
-        let Some(&peer) = peers_by_mac.get(&request_header.destination) else { continue };
+        let len = socket.recv(&mut packet)?;
+        let (vxlan_header, request) = packet[..len].split_at(VXLAN_HEADER_LEN);
+        let (header, _) = Ethernet2Header::from_slice(request)?;
+        let Some(&peer) = peers_by_mac.get(&header.destination) else { continue };
 
-        let reply_header = Ethernet2Header {
-            destination: probe_mac(names[AGENT]).0,
-            source: names[peer].mac(),
-            ether_type: request_header.ether_type,
-        };
-        let mut reply = request.to_vec();
-        reply[PROBE_KIND_OFFSET] = PROBE_REPLY;
-        // The reply comes from the peer's own address, as it does in a real mesh.
+        // The replies come from the peer's own address, as they do in a real mesh.
         let peer_socket = UdpSocket::bind((underlay(peer).ip(), 0))?;
-        let datagram = [vxlan_header, &reply_header.to_bytes(), &reply].concat();
-        peer_socket.send_to(&datagram, (AGENT_ADDRESS, USUAL.vxlan_port))?;
+        for probe in frame::parse(names[peer], &[&offloads, request].concat()).into_iter().flatten() {
+            let reply = frame::build(names[peer], probe.from, probe.packet.reply(), Padding::None);
+            peer_socket
+                .send_to(&[vxlan_header, &reply[VNET_LEN..]].concat(), (AGENT_ADDRESS, USUAL.vxlan_port))?;
+        }
 
         probed.insert(peer);
         unprobed.send(peers_by_mac.len() - probed.len())?;
