@@ -3,6 +3,7 @@
 //! Each node enforces the policies only for its own containers. So these would be unprotected on a node that
 //! has joined without `--policy-dir`, or whose directory is still empty.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -10,8 +11,8 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use weave_event_loop::EventLoopHandle;
 use weave_node::net::NodeNetwork;
-use weave_proto::Nickname;
 use weave_proto::text::abridged;
+use weave_proto::{Nickname, PeerName};
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_router::Router;
 use weave_settings::Settings;
@@ -46,13 +47,14 @@ impl PeerPolicies {
         let mut bridge = self.node.watch_bridge();
         let empty_hash = FolderPolicies::default().hash();
         let mut folder = self.folder.take().map_or_else(|| watch::channel(None).1, |content| content.0);
+        let mut first_listings = FirstListings::default();
         loop {
             // The address comes first, because the announcements of listings have arrived before it.
             let has_address =
                 bridge.borrow_and_update().as_ref().is_some_and(|state| state.address.is_some());
             self.label_changes.mark_unchanged();
-            let read = |router: &Router| (router.peers_with_policies(), router.awaits_first_labels());
-            let (peers, awaits_listings) = self.event_loop.read(read).await?;
+            let read = |router: &Router| (router.peers_with_policies(), router.awaited_labels());
+            let (peers, awaited) = self.event_loop.read(read).await?;
 
             let enforcing = peers.into_iter().filter(|(_, hash)| *hash != empty_hash).map(|(peer, _)| peer);
             let settings = self.settings.borrow_and_update().settings.clone();
@@ -61,7 +63,7 @@ impl PeerPolicies {
                 || settings.policies.no_policies;
             let reason = if has_chosen { None } else { hold_reason(&settings, enforcing.collect()) };
             self.notes.set(ProblemKind::MissingPolicyDir, reason);
-            if has_address && (!awaits_listings || has_chosen) {
+            if has_address && (has_chosen || first_listings.have_arrived(awaited)) {
                 self.is_compared.send_replace(true);
             }
 
@@ -74,6 +76,21 @@ impl PeerPolicies {
                 () = sleep(LISTINGS_INTERVAL), if has_address && !is_compared => {}
             }
         }
+    }
+}
+
+/// The listings that were on their way when the node got its address. Later ones do not count, because they keep coming for as
+/// long as nodes join.
+#[derive(Default)]
+struct FirstListings(Option<BTreeSet<PeerName>>);
+
+impl FirstListings {
+    /// `awaited` are the owners of all listings that are on their way now.
+    fn have_arrived(&mut self, mut awaited: BTreeSet<PeerName>) -> bool {
+        if let Some(first) = &self.0 {
+            awaited.retain(|owner| first.contains(owner));
+        }
+        self.0.insert(awaited).is_empty()
     }
 }
 
@@ -91,4 +108,19 @@ fn hold_reason(settings: &Settings, enforcing: Vec<Nickname>) -> Option<String> 
          without them, start the agent with --no-policies (or WEAVE_NO_POLICIES=true)",
         abridged(enforcing, MAX_NAMED)
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn node_waits_only_for_the_listings_that_were_announced_first() {
+        let owners =
+            |numbers: &[u8]| numbers.iter().map(|&number| PeerName::from_bits([number; 6])).collect();
+        let mut listings = FirstListings::default();
+        assert!(!listings.have_arrived(owners(&[2, 4])));
+        assert!(!listings.have_arrived(owners(&[4, 6])));
+        assert!(listings.have_arrived(owners(&[6, 8])));
+    }
 }

@@ -139,9 +139,9 @@ impl<C: Replicated> DirectoryState<C> {
         self.listings.get(&version.name).is_none_or(|peer| version > peer.listing.stamp())
     }
 
-    /// Returns whether a neighbour has announced a peer of which no listing has arrived yet.
-    pub(super) fn awaits_first_listings(&self) -> bool {
-        self.wanted.keys().any(|owner| !self.listings.contains_key(owner))
+    /// Returns the peers that a neighbour has announced, and of which no listing has arrived yet.
+    pub(super) fn awaited_owners(&self) -> BTreeSet<PeerName> {
+        self.wanted.keys().copied().filter(|owner| !self.listings.contains_key(owner)).collect()
     }
 
     pub(super) const fn listings(&self) -> &Directory<C> {

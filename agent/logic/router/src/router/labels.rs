@@ -90,12 +90,12 @@ impl Router {
         peers
     }
 
-    /// Returns whether [`Self::peers_with_policies`] may lack a peer whose listing is on its way.
+    /// Returns the peers that [`Self::peers_with_policies`] may lack, because their first listing is on its way.
     ///
     /// A neighbour announces all listings when its link comes up. So a new peer has got that announcement by
     /// the time that its request for addresses is answered.
-    pub fn awaits_first_labels(&self) -> bool {
-        self.directories.labels.awaits_first_listings()
+    pub fn awaited_labels(&self) -> BTreeSet<PeerName> {
+        self.directories.labels.awaited_owners()
     }
 
     /// Returns whether a peer with these features should have the same policies as this one. The Nodes of a
