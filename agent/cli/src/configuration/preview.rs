@@ -145,9 +145,9 @@ impl<'a> Preview<'a> {
         ))
     }
 
-    /// Returns whether new policies could not be tried on the flows of some nodes.
+    /// Returns whether new policies could not be tried on the flows of some nodes, or on any flow log.
     pub(super) fn lacks_flows(&self) -> bool {
-        self.effects.as_ref().is_some_and(|effects| !effects.unanswered.is_empty())
+        self.effects.as_ref().is_some_and(Effects::lacks_flows)
     }
 
     /// Returns an error if new policies would break something, or if that is uncertain.

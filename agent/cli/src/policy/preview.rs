@@ -153,6 +153,10 @@ impl Effects {
         flows.map(|flow| format!("{} => {} : {}", flow.source, flow.destination, flow.port_text())).collect()
     }
 
+    pub(crate) const fn lacks_flows(&self) -> bool {
+        self.trial.is_none() || !self.unanswered.is_empty()
+    }
+
     /// Returns whether a denied flow of the log would pass.
     pub(crate) fn opens_flows(&self) -> bool {
         self.trial.as_ref().is_some_and(|trial| !trial.replay.opened.is_empty())

@@ -377,6 +377,14 @@ fn dry_run_without_flows_says_that_it_has_tried_none() {
 }
 
 #[test]
+fn dry_run_of_policies_fails_if_no_node_sends_a_flow_log() {
+    let admin = Admin::with_flows(&Value::Null);
+    admin.write("mesh.yaml", "routes: []");
+    admin.write("policies/closed.yaml", policy("closed"));
+    admin.check("apply DIR --dry-run", Exit::NotReady, "no node has sent its flow log");
+}
+
+#[test]
 fn export_replaces_files_only_with_force() {
     let admin = Admin::new();
     admin.write("policies/kept.yaml", policy("kept"));
