@@ -281,8 +281,8 @@ pub const EXIT_RULES: RuleGroup = RuleGroup {
     tables: 8700..8828,
     pod_tables: 87_000..89_100,
     lead: 1,
-    reason: "Lead marked packets to their exit node, and discard unmarked ones from a pod to the destinations of its routes. \
-             They precede other programs' rules, so that no VPN takes routed packets.",
+    reason: "Lead marked packets to their exit node. Discard unmarked ones from a pod to the destinations of its routes, and \
+             unmarked replies. They precede other programs' rules, so that no VPN takes routed packets.",
 };
 /// All groups, in the order in which a packet meets them.
 pub const RULE_GROUPS: &[RuleGroup] = &[POLICY_RULES, CLOSED_NODE_RULES, EXIT_RULES];

@@ -8,8 +8,8 @@
 //!   none, to such a destination   ─▶  blackhole
 //!   direct                        ─▶  the node's own routes
 //! ```
-//! So each half fails closed. Without the table, no packet of a pod reaches these destinations. Without a rule, the table
-//! drops the packets that would leave outside a tunnel. docs/adr/0036-routes-fail-closed.md has the reasons.
+//! So each half fails closed. Without the table, no packet of a pod reaches these destinations, and no reply comes back.
+//! Without a rule, the table drops the packets that would leave outside a tunnel. docs/adr/0036-routes-fail-closed.md has the reasons.
 
 mod host_routes;
 
@@ -20,6 +20,7 @@ use tokio::sync::watch;
 use weave_kernel::conntrack::{self, Tuple};
 use weave_kernel::names::Mac;
 use weave_kernel::nftables::{self, Drift, correct, drift, elements, remove_table};
+use weave_kernel::uapi::RT_TABLE_MAIN;
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::flow_counters::set_name;
 use weave_nftables::packet_path::EXIT_RULES;
@@ -31,7 +32,7 @@ use weave_routes::forwarding::{Forwarding, NextHop, Selection};
 
 pub use self::host_routes::{RouteLookup, connected_networks, list_networks};
 use super::channels::publish;
-use super::fail_closed::merged;
+use super::fail_closed::{destination, merged, prefix};
 use super::kernel::Kernel;
 use super::policy_routing::{PolicyRouting, Target};
 use super::rules::MarkRule;
@@ -64,6 +65,7 @@ impl Objects {
         }
 
         let mut routing = PolicyRouting::new(&EXIT_RULES);
+        discard_unmarked_replies(&mut routing, spec);
         discard_unmarked(&mut routing, spec, &routes.forwarding);
         let mut add = |mark, pod_cidr, target| add_table(&mut routing, mark, pod_cidr, target);
         for range in spec.pod_ranges() {
@@ -88,6 +90,25 @@ impl Objects {
     }
 }
 
+/// Discards the unmarked packets that come from a tunnel with an outside source address. Nothing shows that they belong to a
+/// routed connection, so the node would send its ICMP errors about them straight to that address.
+fn discard_unmarked_replies(routing: &mut PolicyRouting, spec: &NodeSpec) {
+    let table = EXIT_RULES.tables.start + u32::from(Mark::FROM_EXIT.0);
+    let unmarked = |table| MarkRule { mask: Mark::MASK, table, ..MarkRule::default() };
+    for pod_cidr in spec.pod_ranges() {
+        let family = IpFamily::of(pod_cidr.first());
+        let old_range = spec.options.old_network.map(|old| old.range).filter(|_| family == IpFamily::V4);
+        for pods in [pod_cidr].into_iter().chain(old_range) {
+            let (from, to) = (Some(prefix(pods)), Some(destination(pod_cidr)));
+            routing.add_rule(family, MarkRule { from, to, ..unmarked(RT_TABLE_MAIN.into()) });
+        }
+        for device in TUNNEL_DEVICES {
+            routing.add_rule(family, MarkRule { input: Some(device.to_owned()), ..unmarked(table) });
+        }
+        routing.add_route(table, pod_cidr, Target::Blackhole);
+    }
+}
+
 /// Discards the unmarked packets from each pod to the destinations of its routes. One rule covers the routes of all
 /// containers. Only pods with further routes need rules for their addresses.
 fn discard_unmarked(routing: &mut PolicyRouting, spec: &NodeSpec, forwarding: &Forwarding) {
@@ -99,8 +120,8 @@ fn discard_unmarked(routing: &mut PolicyRouting, spec: &NodeSpec, forwarding: &F
                 continue;
             }
             routing.add_route(table, pod_cidr, Target::Throw);
-            for destination in destinations.iter().copied().filter(is_in_family) {
-                routing.add_route(table, destination, Target::Blackhole);
+            for network in destinations.iter().copied().filter(is_in_family) {
+                routing.add_route(table, network, Target::Blackhole);
             }
             let input = Some(spec.options.names.bridge.to_owned());
             let rule = MarkRule { input, mask: Mark::MASK, table, ..MarkRule::default() };
@@ -109,10 +130,7 @@ fn discard_unmarked(routing: &mut PolicyRouting, spec: &NodeSpec, forwarding: &F
                 continue;
             };
             for block in merged(sources.iter().map(|&pod| Cidr::host(pod)).filter(is_in_family)) {
-                routing.add_rule(
-                    family,
-                    MarkRule { from: Some((block.first(), block.prefix())), ..rule.clone() },
-                );
+                routing.add_rule(family, MarkRule { from: Some(prefix(block)), ..rule.clone() });
             }
         }
     };

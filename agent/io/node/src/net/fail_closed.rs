@@ -281,13 +281,13 @@ impl Rules<'_> {
     }
 }
 
-const fn prefix(block: Cidr) -> (IpAddr, u8) {
+pub(super) const fn prefix(block: Cidr) -> (IpAddr, u8) {
     (block.first(), block.prefix())
 }
 
 /// Names a block by its last address, which means the same to the kernel. After a rollback, an agent of 0.6.0 then removes
 /// the rule. It would take one with the first address for its own rule `to POD_CIDR lookup main`, and keep it.
-fn destination(block: Cidr) -> (IpAddr, u8) {
+pub(super) fn destination(block: Cidr) -> (IpAddr, u8) {
     (block.last(), block.prefix())
 }
 

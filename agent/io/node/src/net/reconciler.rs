@@ -362,6 +362,18 @@ impl Reconciler {
         Ok(())
     }
 
+    /// Notes the addresses of pods that are about to be removed. The next check deletes their connections, so that nobody waits
+    /// for that.
+    ///
+    /// With routes, they are deleted now. A reply would otherwise wait three seconds for the pod's MAC address. If the
+    /// nftables table were missing by then, the node's ICMP error would show its address to the server.
+    fn release_addresses(&mut self, addresses: impl Iterator<Item = IpAddr>) {
+        self.released_addresses.extend(addresses);
+        if self.exits.has_routes() {
+            self.delete_connections();
+        }
+    }
+
     /// Deletes the connections of pods that are gone, because their addresses may be given to other pods.
     fn delete_connections(&mut self) {
         let released = std::mem::take(&mut self.released_addresses);

@@ -86,7 +86,7 @@ impl Mark {
     pub(crate) const DIRECT: Self = Self(1);
     pub(crate) const REFUSED: Self = Self(2);
     /// The packet comes from an exit node, so it may have an outside source address.
-    const FROM_EXIT: Self = Self(3);
+    pub(crate) const FROM_EXIT: Self = Self(3);
     /// The exit nodes in use have this mark and the following ones.
     pub(crate) const FIRST_EXIT: Self = Self(4);
     /// This node is the exit node of its own pod's packet. No exit node has this mark or a higher one.
@@ -347,6 +347,8 @@ impl Builder<'_> {
         if let Some(old) = self.inputs.old_network {
             rules.push(equals_network(rule().ipv4(), Field::IPV4_SOURCE, old.range).accept());
         }
+        // Routing rules discard a reply without a mark.
+        rules.push(Mark::FROM_EXIT.set(rule()));
         // With the mark of an exit node behind the same device, a check of the reverse path finds that device.
         let marks: BTreeMap<_, _> =
             self.exits.values().filter_map(|exit| Some((exit.device?, exit.mark))).collect();

@@ -197,8 +197,7 @@ impl Reconciler {
             }
         }
 
-        // The next check deletes their connections. The requesters need not wait for that.
-        self.released_addresses.extend(gone.iter().map(|pod| pod.address));
+        self.release_addresses(gone.iter().map(|pod| pod.address));
         if let Err(error) = self.remove_pods(&gone) {
             tracing::debug!(%error, "cannot remove pods without a pass");
             self.apply_own_change();

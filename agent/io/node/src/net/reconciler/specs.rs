@@ -98,7 +98,7 @@ impl Reconciler {
     fn release_pod_addresses(&mut self, before: &[PodPort], after: &[PodPort]) {
         let addresses: BTreeSet<IpAddr> = after.iter().map(|pod| pod.address).collect();
         let released = before.iter().map(|pod| pod.address).filter(|address| !addresses.contains(address));
-        self.released_addresses.extend(released);
+        self.release_addresses(released);
     }
 
     fn schedule_pass_for_added_pods(&mut self, before: &[PodPort], after: &[PodPort]) {
