@@ -83,7 +83,7 @@ fn violations() -> Result<Vec<String>, Box<dyn Error>> {
     let architecture = fs::read_to_string(root.join("ARCHITECTURE.md"))?;
     let mut found = forbidden_dependencies(&root, &architecture)?;
     for source in &sources {
-        check_source(source, &mut found);
+        check_source(&root, source, &mut found);
         found.extend(messages::check(source));
     }
     found.extend(imports::cycles(&sources));
@@ -128,15 +128,14 @@ fn forbidden_dependencies(root: &Path, architecture: &str) -> Result<Vec<String>
     let metadata: serde_json::Value = serde_json::from_slice(&output.stdout)?;
     let packages = metadata["packages"].as_array().ok_or("no packages")?;
     let mut found = Vec::new();
-    let layers = layers::Layers::read(architecture);
     let folder = |path: &serde_json::Value| {
         Some(path.as_str()?.trim_end_matches("/Cargo.toml").rsplit_once("/agent/")?.1.to_owned())
     };
     for package in packages {
         let name = &package["name"];
         let own = folder(&package["manifest_path"]);
-        if own.as_ref().is_some_and(|own| layers.row(own).is_none()) {
-            found.push(format!("{name} is in no row of ARCHITECTURE.md"));
+        if let Some(own) = &own {
+            found.extend(check_place(root, own, is_pure(name), architecture));
         }
         let allowed = PURE_CRATES.iter().find(|(pure, _)| name == pure).map(|(_, allowed)| allowed);
         let dependencies = package["dependencies"].as_array().into_iter().flatten();
@@ -144,7 +143,7 @@ fn forbidden_dependencies(root: &Path, architecture: &str) -> Result<Vec<String>
             let used_name = dependency["name"].as_str().ok_or("a dependency has no name")?;
             let used = folder(&dependency["path"]).unwrap_or_else(|| used_name.to_owned());
             if allowed.is_some_and(|allowed| !allowed.contains(&used_name))
-                || own.as_ref().is_some_and(|own| !layers.allows(own, &used))
+                || own.as_ref().is_some_and(|own| !layers::allows(own, &used))
             {
                 found.push(format!("{name} must not depend on {used_name}"));
             }
@@ -153,12 +152,37 @@ fn forbidden_dependencies(root: &Path, architecture: &str) -> Result<Vec<String>
     Ok(found)
 }
 
-fn check_source(Source { path, text }: &Source, found: &mut Vec<String>) {
+fn is_pure(name: &serde_json::Value) -> bool {
+    PURE_CRATES.iter().any(|(pure, _)| name == pure)
+}
+
+/// Checks that the crate in a folder below `agent` has a layer, a row in the tree, and clippy's rules if it is pure.
+fn check_place(root: &Path, folder: &str, is_pure: bool, architecture: &str) -> Vec<String> {
+    let last = folder.rsplit('/').next().unwrap_or(folder);
+    let mut rows = architecture.lines().filter_map(|line| line.strip_prefix("  ")?.split_whitespace().next());
+    let checks = [
+        (layers::layer(folder).is_some(), "is in no layer of lint/tidy"),
+        (rows.any(|row| row.trim_end_matches('/') == last), "is in no row of ARCHITECTURE.md"),
+        (
+            !is_pure || has_pure_rules(&root.join("agent").join(folder)),
+            "needs a link to lint/pure-crates.toml",
+        ),
+    ];
+    let failed = checks.into_iter().filter(|(holds, _)| !holds);
+    failed.map(|(_, problem)| format!("agent/{folder} {problem}")).collect()
+}
+
+fn has_pure_rules(folder: &Path) -> bool {
+    fs::read_link(folder.join("clippy.toml")).is_ok_and(|target| target.ends_with("lint/pure-crates.toml"))
+}
+
+fn check_source(root: &Path, Source { path, text }: &Source, found: &mut Vec<String>) {
     let is_in = |folder: &str| path.starts_with(&format!("{folder}/"));
     if is_in("agent") && !is_in("agent/io/store") && text.contains("bincode::") {
         found.push(format!("{path} must not use bincode: only proto parses messages"));
     }
-    let is_pure = ["proto", "agent/logic", "tests/sim", "tests/simnet"].into_iter().any(is_in);
+    let is_pure = ["proto", "tests/sim", "tests/simnet"].into_iter().any(is_in)
+        || Path::new(path).ancestors().any(|folder| has_pure_rules(&root.join(folder)));
     if is_pure && (text.contains("thread::sleep(") || text.contains("time::sleep(")) {
         found.push(format!("{path} must not sleep"));
     }

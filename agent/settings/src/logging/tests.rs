@@ -121,12 +121,13 @@ fn libraries_log_only_warnings_and_errors() {
 
 #[test]
 fn each_named_module_exists() {
-    let agent = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    for path in MODULE_NAMES.iter().filter_map(|(path, _)| path.strip_prefix("weave_")) {
+    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let workspace = std::fs::read_to_string(root.join("Cargo.toml")).unwrap();
+    for (path, _) in MODULE_NAMES {
         let (name, module) = path.split_once("::").unwrap_or((path, "lib"));
-        let name = name.trim_end_matches("_server").replace('_', "-");
-        let folders = [format!("io/{name}"), format!("logic/{name}"), format!("daemon/{name}")];
-        let found = folders.map(|folder| agent.join(folder).join("src").join(module.replace("::", "/")));
-        assert!(found.iter().any(|it| it.exists() || it.with_extension("rs").exists()), "{path}");
+        let dependency = format!("{} = {{ path = \"", name.replace('_', "-"));
+        let folder = workspace.lines().find_map(|line| line.strip_prefix(&dependency)?.split('"').next());
+        let found = root.join(folder.expect(path)).join("src").join(module.replace("::", "/"));
+        assert!(found.exists() || found.with_extension("rs").exists(), "{path}");
     }
 }

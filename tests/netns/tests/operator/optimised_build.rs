@@ -13,11 +13,12 @@ use weave_netns::probe::{PORT, Probe};
 use weave_netns::{AgentOptions, Host, Lab, Pod, eventually, netfilter, run_in_lab};
 use weave_policy::{ClusterState, Compiler, Labels, NamedPort, ObjectName, Policy, Protocol, nftables};
 
-const GOLDEN_FIREWALL: &str = include_str!("../../../../agent/io/node/src/firewall/render/golden.nft");
+const GOLDEN_FIREWALL: &str =
+    include_str!("../../../../agent/core/bridge/node/src/firewall/render/golden.nft");
 /// The address of the node in [`GOLDEN_FIREWALL`].
 const GOLDEN_ADDRESS: &str = "10.33.0.1";
 const POD_CIDR: &str = "10.32.0.0/12";
-const GOLDEN_POLICIES: &str = include_str!("../../../../agent/io/node/src/policy/table/golden.nft");
+const GOLDEN_POLICIES: &str = include_str!("../../../../agent/core/bridge/node/src/policy/table/golden.nft");
 /// The chains of [`GOLDEN_POLICIES`] that do not depend on the policies.
 const FIXED_CHAINS: [&str; 12] = [
     "local_servers",

@@ -62,7 +62,7 @@ mod tests {
     /// Each version of the library has generators of its own, so a second one would get the seeds in vain.
     #[test]
     fn only_one_version_of_aws_lc_is_linked() {
-        let lock = include_str!("../../../../../Cargo.lock");
+        let lock = include_str!("../../../../../../Cargo.lock");
         assert_eq!(lock.matches("name = \"aws-lc-sys\"").count(), 1);
     }
 }
