@@ -208,7 +208,7 @@ lint-docs: prerequisites ## check the links in the documentation of the code
 
 churn: prerequisites ## simulate a mesh whose nodes are replaced: NODES=50 REPLACEMENTS=10000 AT_ONCE=10, for about an hour
 	NODES=$${NODES:-50} REPLACEMENTS=$${REPLACEMENTS:-10000} AT_ONCE=$${AT_ONCE:-10} DELAY_MS=$${DELAY_MS:-1} \
-		$(CARGO_AS_USER) test $(LOCKED) --release -p weave-sim --test routers churn:: -- --include-ignored --nocapture
+		$(CARGO_AS_USER) test $(LOCKED) --release -p weave-sim --test meshes churn:: -- --include-ignored --nocapture
 
 # A measurement that fails prints no figures, and the report counts that as a missed goal. The later ones still run.
 scale: build test-programs ## measure large meshes and clusters against their goals; writes scale.json and plots to target (root)
@@ -247,7 +247,7 @@ rpm: build ## build the rpm for this machine in target
 # The Debian packages for the image are kept outside the clone.
 RELEASE_PACKAGES ?= $(HOME)/.cache/weave-release
 ARM64 := aarch64-unknown-linux-gnu
-PURE_CRATES := proto ipam members nftables paths policy policy-advice probes router sessions sleeve topology
+PURE_CRATES := proto ipam members nftables paths policy policy-advice probes control-plane sessions sleeve topology
 
 release: prerequisites ## build the files of a release for amd64 and arm64 in target/dist: docs/development/releasing.md
 	deploy/release/build.sh target/dist $(RELEASE_PACKAGES)

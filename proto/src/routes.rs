@@ -1,6 +1,6 @@
 //! Routes, which send the traffic of containers through another node: the *exit node*.
 //!
-//! The crate `weave-routes` checks routes, and decides which one applies to a connection.
+//! The crate `weave-exit-routes` checks routes, and decides which one applies to a connection.
 
 use std::fmt;
 use std::net::IpAddr;

@@ -9,13 +9,13 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use clap::{Args, Subcommand};
+use weave_exit_routes::is_same;
 use weave_os::text::trim;
 use weave_proto::Cidr;
 use weave_proto::local::configuration::{Edit, RouteEdit};
 use weave_proto::local::status::{ControlTrust, ExitState, RouteStatus, Status};
 use weave_proto::routes::{ALL, Destination, ExitNode, Route};
 use weave_proto::text::abridged;
-use weave_routes::is_same;
 use weave_status::peers::{
     locked_membership, member_names, reachable_peers, resolve_member, split_lists, unique_labels,
 };

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde::Serialize;
+use weave_exit_routes::{is_private, selects};
 use weave_proto::local::control::{PeerAnswer, PeerQuery};
 use weave_proto::local::status::{RouteStatus, Status};
 use weave_proto::routes::Destination;
 use weave_proto::{Cidr, PeerName};
-use weave_routes::{is_private, selects};
 use weave_status::answers::health::{MAX_PARALLEL, NODE_TIMEOUT, QUERY};
 use weave_status::containers::split_name;
 use weave_status::peers::is_node_address;

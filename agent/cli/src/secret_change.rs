@@ -8,8 +8,8 @@ use anyhow::{Context as _, Result, bail};
 use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use weave_links::{Secrets, list_fingerprint};
 use weave_manifests::mesh_secret::{self, KEY, NAME};
-use weave_peer::{Secrets, list_fingerprint};
 use zeroize::{Zeroize as _, Zeroizing};
 
 /// The annotation with the last [`Step`]. The plugin `deploy/kubectl-weave` writes it.
@@ -123,7 +123,7 @@ impl SecretChange {
         let mut lines: Vec<_> = present.split_inclusive('\n').collect();
         let next_step = match last_step {
             Step::NotStarted => {
-                new_secret = weave_peer::random_secret();
+                new_secret = weave_links::random_secret();
                 lines.push(new_secret.as_str());
                 Step::NewAccepted
             }

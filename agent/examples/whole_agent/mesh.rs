@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, bail};
 use etherparse::Ethernet2Header;
 use tokio::sync::{mpsc, watch};
 use weave_kernel::names::probe_mac;
-use weave_peer::{PeerEvent, PeerNet, Secrets, Settings};
+use weave_links::{PeerEvent, PeerNet, Secrets, Settings};
 use weave_probes::frame;
 use weave_probes::packet::Padding;
 use weave_proto::codec::advertisement_text;

@@ -2,8 +2,8 @@
 
 use k8s_openapi::api::core::v1::Secret;
 use serde_json::{Value, json};
+use weave_links::{SecretError, Secrets};
 use weave_os::text;
-use weave_peer::{SecretError, Secrets};
 use zeroize::Zeroizing;
 
 pub const NAME: &str = "weave-net-secret";

@@ -4,8 +4,8 @@
 use std::path::{Path, PathBuf};
 
 use clap::{ArgAction, Args};
+use weave_links::{JoinToken, TokenError};
 use weave_os::text::{self, MAX_SETTINGS_MIB, trim};
-use weave_peer::{JoinToken, TokenError};
 use weave_proto::Nickname;
 use zeroize::Zeroizing;
 

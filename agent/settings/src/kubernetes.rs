@@ -8,7 +8,7 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::{ArgAction, Args};
-use weave_peer::ProxySettings;
+use weave_links::ProxySettings;
 use weave_topology::Target;
 
 use super::values::{

@@ -5,7 +5,7 @@
 
 use std::path::Path;
 
-use weave_peer::JoinToken;
+use weave_links::JoinToken;
 
 use crate::sources::TOKEN;
 use crate::table::{SECOND_NAMES, Values};

@@ -1,8 +1,8 @@
 //! Settings for networks without UDP: the proxy for dialling.
 
 use clap::Args;
+use weave_links::{ProxyLogins, ProxySettings};
 use weave_os::text::trim;
-use weave_peer::{ProxyLogins, ProxySettings};
 
 use super::tunnels::Password;
 

@@ -16,9 +16,9 @@ use std::convert::Infallible;
 use std::path::PathBuf;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
+use weave_links::TOKEN_PREFIXES;
 use weave_node::spec::ForwardAccept;
 use weave_os::text::trim;
-use weave_peer::TOKEN_PREFIXES;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_topology::Target;
 

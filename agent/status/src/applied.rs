@@ -125,7 +125,7 @@ impl AppliedHandle {
         if let Some(reason) = kernel_delay(node) {
             return Applied::Pending(reason.to_owned());
         }
-        match weave_routes::stored::read(list) {
+        match weave_exit_routes::stored::read(list) {
             Ok(routes) if routes.iter().eq(node.routes.iter().map(|status| &status.route)) => {}
             Ok(_) => return Applied::Pending("the agent is applying the routes".to_owned()),
             Err(error) => return Applied::Failed(error.to_string()),

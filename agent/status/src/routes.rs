@@ -2,11 +2,11 @@
 
 use std::net::IpAddr;
 
+use weave_exit_routes::{covers, selects};
 use weave_proto::Cidr;
 use weave_proto::local::status::{ExitState, ExitStatus, RouteStatus};
 use weave_proto::routes::{ExitNode, Route};
 use weave_proto::text::abridged;
-use weave_routes::{covers, selects};
 
 /// The most routes that the summary of `weave status` names.
 const MAX_NAMED: usize = 4;

@@ -183,7 +183,7 @@ pub enum RoutedBody {
     Introduction(Introduction),
     /// For the receiver's topology.
     Reachability(Reachability),
-    /// For the receiver's router.
+    /// For the receiver's control plane.
     RosterCheck(RosterCheck),
     /// For the receiver's member list.
     Admission(AdmissionMessage),

@@ -7,12 +7,12 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use weave_control_plane::{Roster, RosterStep};
 use weave_ipam::Mode;
 use weave_ipam::reclaim::{ReclaimStep, Reclaimer, RegisteredNode, RegisteredNodes};
 use weave_proto::peer::Features;
 use weave_proto::peer::ipam::Founding;
 use weave_proto::{Cidr, PeerName};
-use weave_router::{Roster, RosterStep};
 
 use crate::world::{NodeIndex, Setup, target};
 use crate::{Step, World};
@@ -192,7 +192,7 @@ impl Cluster {
         }
     }
 
-    /// Passes the Nodes and the roster that an agent sees to its router and to its reclaimer.
+    /// Passes the Nodes and the roster that an agent sees to its control plane and to its reclaimer.
     fn watch_nodes(&mut self, node: NodeIndex) {
         let seen = self.history.get(node % (MAX_WATCH_DELAY + 1)).filter(|_| self.is_api_up);
         let mut registered = seen.map(|(nodes, _)| registered(nodes));
@@ -204,10 +204,11 @@ impl Cluster {
                 Some(RosterStep::Behind) | None => registered = None,
             }
         }
-        let (Some(agent), Some(router)) = (self.agents.get_mut(&node), self.world.router(node)) else {
+        let (Some(agent), Some(control_plane)) = (self.agents.get_mut(&node), self.world.control_plane(node))
+        else {
             return;
         };
-        let ring = router.ipam().ring_snapshot();
+        let ring = control_plane.ipam().ring_snapshot();
         agent.last_step = agent.reclaimer.update(&ring, registered.as_ref(), self.world.now());
         if let ReclaimStep::Remove(peers) = &agent.last_step {
             peers.iter().for_each(|peer| self.world.request_removal(node, *peer));

@@ -3,12 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use weave_control_plane::{OutsideMachines, SavedTrust, StoreOp};
 use weave_members::StoredLists;
 use weave_paths::SavedPath;
 use weave_proto::PeerName;
 use weave_proto::peer::IpamState;
 use weave_proto::peer::members::{MemberRequest, PolicyBundle};
-use weave_router::{OutsideMachines, SavedTrust, StoreOp};
 use weave_simnet::IpamDisk;
 use weave_topology::{SavedPeer, Target};
 

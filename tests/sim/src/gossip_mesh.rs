@@ -1,4 +1,4 @@
-//! The gossip of a mesh whose routers do not fit into memory: real topologies and the real codec, on given links.
+//! The gossip of a mesh whose control planes do not fit into memory: real topologies and the real codec, on given links.
 //!
 //! Digests and summaries are dropped, and so are the announcements of the start. So a peer has only the advertisements of its
 //! neighbours, and those that change later.
@@ -15,7 +15,7 @@ use weave_topology::{Config, Direction, LinkId, LinkUp, Output, Reason, Topology
 
 use crate::World;
 use crate::large_mesh::CONDITIONS;
-use crate::lone_router::random_links;
+use crate::lone_peer::random_links;
 use crate::world::{NodeIndex, addr, key};
 
 /// The precision of a measurement.

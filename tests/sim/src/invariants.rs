@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use weave_control_plane::Output;
 use weave_ipam::Answer;
 use weave_proto::AddressRange;
 use weave_proto::addr::position;
@@ -10,7 +11,6 @@ use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::checkpoint::Base;
 use weave_proto::peer::ipam::IpamPhase;
 use weave_proto::peer::{IpamState, IpamUnicast, Message, SpaceMessage};
-use weave_router::Output;
 
 use crate::World;
 use crate::world::NodeIndex;
@@ -20,9 +20,11 @@ use crate::world::NodeIndex;
 /// # Panics
 /// Panics if one does not hold.
 pub fn check(world: &World) {
-    for (node, router) in world.unchecked.iter().filter_map(|&node| Some((node, world.router(node)?))) {
-        router.ipam().check_invariants();
-        check_complete_ring(world, node, router.ipam().ranges().into_values().flatten().collect());
+    for (node, control_plane) in
+        world.unchecked.iter().filter_map(|&node| Some((node, world.control_plane(node)?)))
+    {
+        control_plane.ipam().check_invariants();
+        check_complete_ring(world, node, control_plane.ipam().ranges().into_values().flatten().collect());
     }
     check_unique_addresses(world);
 }
@@ -33,16 +35,22 @@ pub fn check(world: &World) {
 fn check_unique_addresses(world: &World) {
     let mut holders: BTreeMap<IpAddr, Vec<(NodeIndex, &AttachmentKey)>> = BTreeMap::new();
     for node in world.nodes() {
-        for allocation in world.router(node).into_iter().flat_map(|router| router.ipam().allocations()) {
+        for allocation in
+            world.control_plane(node).into_iter().flat_map(|control_plane| control_plane.ipam().allocations())
+        {
             holders.entry(allocation.address).or_default().push((node, &allocation.key));
         }
     }
-    let checkpoint =
-        |node| world.router(node).map(|router| router.ipam_status(world.clock(node)).checkpoint_number);
+    let checkpoint = |node| {
+        world
+            .control_plane(node)
+            .map(|control_plane| control_plane.ipam_status(world.clock(node)).checkpoint_number)
+    };
     for (address, mut holders) in holders.into_iter().filter(|(_, holders)| holders.len() > 1) {
         let last = world.nodes().filter_map(checkpoint).max();
-        let routers = world.nodes().filter_map(|node| world.router(node));
-        let removed: Vec<_> = routers.flat_map(|router| router.ipam().removed_peers()).collect();
+        let control_planes = world.nodes().filter_map(|node| world.control_plane(node));
+        let removed: Vec<_> =
+            control_planes.flat_map(|control_plane| control_plane.ipam().removed_peers()).collect();
         let is_removed = |node| last == Some(0) && removed.contains(&world.name_of(node));
         holders.retain(|&(node, _)| checkpoint(node) == last && !is_removed(node));
         for (index, (a, key_a)) in holders.iter().enumerate() {
@@ -73,7 +81,7 @@ fn check_complete_ring(world: &World, node: NodeIndex, mut ranges: Vec<AddressRa
 /// # Panics
 /// Panics if they do not.
 pub fn rings_agree(world: &World) {
-    let rings = world.nodes().filter_map(|node| Some((node, world.router(node)?.ipam().ranges())));
+    let rings = world.nodes().filter_map(|node| Some((node, world.control_plane(node)?.ipam().ranges())));
     let mut rings = rings.filter(|(_, ring)| !ring.is_empty());
     let Some((first, ring)) = rings.next() else { return };
     for (node, other) in rings {
@@ -118,7 +126,10 @@ pub(crate) fn output_is_stored(world: &World, node: NodeIndex, output: &Output) 
             own.all(|donation| universe.is_some_and(|it| it.donations.contains(donation)))
         }
         Output::Publish(snapshot) => {
-            let removed = world.router(node).map(|router| router.ipam().removed_peers()).unwrap_or_default();
+            let removed = world
+                .control_plane(node)
+                .map(|control_plane| control_plane.ipam().removed_peers())
+                .unwrap_or_default();
             let mut routes = snapshot
                 .table
                 .routes

@@ -1,4 +1,4 @@
-//! A mesh of many whole routers with the default configuration, and what its operations cost.
+//! A mesh of many whole control planes with the default configuration, and what its operations cost.
 
 use std::num::NonZeroUsize;
 use std::time::Duration;
@@ -119,7 +119,7 @@ impl World {
 
     /// Returns whether each running node has routes to the pods of so many others.
     pub fn has_routes(&self, count: usize) -> bool {
-        self.nodes().all(|node| self.router(node).is_none() || self.routes(node) == count)
+        self.nodes().all(|node| self.control_plane(node).is_none() || self.routes(node) == count)
     }
 
     /// Lets time pass with working data planes. Returns what was sent in it.
@@ -135,7 +135,7 @@ impl World {
 
     /// Returns whether the first node has a link with the other.
     pub fn are_linked(&self, one: NodeIndex, other: NodeIndex) -> bool {
-        self.router(one).is_some_and(|it| it.topology().link_to(self.name_of(other)).is_some())
+        self.control_plane(one).is_some_and(|it| it.topology().link_to(self.name_of(other)).is_some())
     }
 
     /// Sends packets between two nodes until they arrive in both directions. Returns how many seconds that took.
@@ -162,9 +162,10 @@ impl World {
     /// later one. So many new peers start at the moment of the advertisement, and need not have it.
     pub fn measure_change(&mut self, node: NodeIndex, joiners: usize) -> Option<Duration> {
         let (name, peers) = (self.name_of(node), self.nodes().len());
-        let version = |world: &Self, at| Some(world.router(at)?.topology().peer(name)?.advertisement.version);
+        let version =
+            |world: &Self, at| Some(world.control_plane(at)?.topology().peer(name)?.advertisement.version);
         let before = version(self, node);
-        let (neighbour, _) = self.router(node)?.topology().links().next()?;
+        let (neighbour, _) = self.control_plane(node)?.topology().links().next()?;
         self.reset_links(node, self.node_of(neighbour)?);
         let (step, limit) = (Duration::from_millis(1), Duration::from_secs(10));
         self.run_to(step, limit, |world| version(world, node) > before)?;

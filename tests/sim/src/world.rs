@@ -15,6 +15,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use rand::Rng;
+use weave_control_plane::{
+    Config, ControlPlane, NodeSnapshot, Output, QueryId, QueryResult, Question, Roster, RosterStep,
+    UnlinkedPeer,
+};
 use weave_ipam::{Answer, Mode, Request, RequestError, RequestId};
 use weave_paths::{EncryptionPolicy, Method, ProbeReply, Transport};
 use weave_proto::codec::{Encoder, Framer};
@@ -24,9 +28,6 @@ use weave_proto::peer::labels::NodeLabels;
 use weave_proto::peer::query::MAX_ANSWER;
 use weave_proto::peer::{Features, Hello, MeshHandshake, Message, PodAddress, SUPPORTED_VERSIONS};
 use weave_proto::{Cidr, PeerKey, PeerName, PeerUid};
-use weave_router::{
-    Config, NodeSnapshot, Output, QueryId, QueryResult, Question, Roster, RosterStep, Router, UnlinkedPeer,
-};
 pub use weave_simnet::NodeIndex;
 use weave_simnet::{Conditions, Named, Network, Stream};
 use weave_topology::{DialId, LinkId, PortState, Reason, Target};
@@ -202,7 +203,7 @@ impl Machine {
 }
 
 struct Agent {
-    router: Router,
+    control_plane: ControlPlane,
     hello: Option<Hello>,
     links: BTreeMap<LinkId, u64>,
     waiting: BTreeMap<RequestId, AttachmentKey>,
@@ -401,9 +402,9 @@ impl World {
         0..self.machines.len()
     }
 
-    /// Returns the router of a machine, if its agent runs.
-    pub fn router(&self, node: NodeIndex) -> Option<&Router> {
-        self.machines[node].agent.as_ref().map(|agent| &agent.router)
+    /// Returns the control plane of a machine, if its agent runs.
+    pub fn control_plane(&self, node: NodeIndex) -> Option<&ControlPlane> {
+        self.machines[node].agent.as_ref().map(|agent| &agent.control_plane)
     }
 
     /// Returns the pods that an agent has learned from announcements of other nodes.
@@ -413,17 +414,17 @@ impl World {
 
     /// Sets the labels of an agent's containers.
     pub fn set_labels(&mut self, node: NodeIndex, labels: NodeLabels) {
-        self.drive(node, |router, now| router.set_labels(labels, now));
+        self.drive(node, |control_plane, now| control_plane.set_labels(labels, now));
     }
 
     /// Gives an agent the listings of labels that its last run has saved.
     pub fn restore_labels(&mut self, node: NodeIndex, listings: Vec<Listing<NodeLabels>>) {
-        self.drive(node, |router, now| router.restore_labels(listings, now));
+        self.drive(node, |control_plane, now| control_plane.restore_labels(listings, now));
     }
 
     /// Sets the names and groups of an agent.
     pub fn set_entries(&mut self, node: NodeIndex, entries: Entries) {
-        self.drive(node, |router, now| router.set_entries(entries, now));
+        self.drive(node, |control_plane, now| control_plane.set_entries(entries, now));
     }
 
     /// Returns what an agent has published of another peer's listing.
@@ -437,7 +438,7 @@ impl World {
         let end = self.now() + Duration::from_secs(60);
         let id = QueryId(self.network.rng.random());
         let question = Question { id, peer, text, timeout: Duration::from_secs(50), max_answer: MAX_ANSWER };
-        self.drive(from, |router, now| router.ask(question, now));
+        self.drive(from, |control_plane, now| control_plane.ask(question, now));
         loop {
             let result = self.machines[from].agent.as_mut()?.query_results.pop();
             if result.is_some() || self.now() >= end {
@@ -466,7 +467,9 @@ impl World {
             Step::Free(at, container) => {
                 self.request(at, container, |key| Request::Free { key, generation: None });
             }
-            Step::Announce(at, pod) => self.drive(at, |router, now| router.announce_pods(vec![pod], now)),
+            Step::Announce(at, pod) => {
+                self.drive(at, |control_plane, now| control_plane.announce_pods(vec![pod], now))
+            }
             Step::CrashAfter(at, outputs) => {
                 if let Some(agent) = &mut self.machines[at].agent {
                     agent.crash_after = Some(outputs);
@@ -493,7 +496,7 @@ impl World {
             Step::Remove(at, peer) => self.request_removal(at, self.name_of(peer)),
             Step::JumpClock(at, time) => {
                 self.machines[at].clock_ahead += time;
-                self.drive(at, Router::handle_timeout);
+                self.drive(at, ControlPlane::handle_timeout);
                 self.count(Fault::ClockJump);
             }
             Step::Disturb(percent) => self.disturb(percent),
@@ -529,13 +532,13 @@ impl World {
         peers: BTreeSet<PeerName>,
     ) -> Option<RosterStep> {
         let mut step = None;
-        self.drive(at, |router, now| step = Some(router.sync_roster(stored, peers, now)));
+        self.drive(at, |control_plane, now| step = Some(control_plane.sync_roster(stored, peers, now)));
         step
     }
 
     /// Replaces the targets of a running agent.
     pub fn connect_to(&mut self, at: NodeIndex, targets: Vec<Target>) {
-        self.drive(at, |router, now| router.replace_targets(targets, now));
+        self.drive(at, |control_plane, now| control_plane.replace_targets(targets, now));
     }
 
     fn request(&mut self, at: NodeIndex, container: String, make: impl FnOnce(AttachmentKey) -> Request) {
@@ -544,7 +547,7 @@ impl World {
         let key = AttachmentKey { container, interface: "eth0".to_owned() };
         let Some(agent) = &mut self.machines[at].agent else { return };
         agent.waiting.insert(id, key.clone());
-        self.drive(at, |router, now| router.handle_request(id, make(key), now));
+        self.drive(at, |control_plane, now| control_plane.handle_request(id, make(key), now));
     }
 
     pub(crate) fn start(&mut self, at: NodeIndex) {
@@ -566,11 +569,11 @@ impl World {
         if (self.access)(at) == Access::TcpOnly {
             config.topology.targets.extend(machine.targets.iter().map(|target| target.with_tcp_port(PORT)));
         }
-        let mut router =
-            Router::new(config, seed, now).unwrap_or_else(|error| panic!("node{at} starts: {error}"));
-        router.set_wall_clock((now - self.began).as_secs(), now);
+        let mut control_plane =
+            ControlPlane::new(config, seed, now).unwrap_or_else(|error| panic!("node{at} starts: {error}"));
+        control_plane.set_wall_clock((now - self.began).as_secs(), now);
         machine.agent = Some(Agent {
-            router,
+            control_plane,
             hello: None,
             links: BTreeMap::new(),
             waiting: BTreeMap::new(),

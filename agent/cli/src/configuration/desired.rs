@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::error::Error;
 
+use weave_exit_routes::RouteList;
 use weave_os::text::trim;
 use weave_proto::local::configuration::Configuration;
 use weave_proto::local::status::MembershipStatus;
 use weave_proto::routes::{ALL, Destination, Route};
 use weave_proto::{Cidr, PeerName};
-use weave_routes::RouteList;
 use weave_settings::table::{Setting, Sharing, Values};
 
 use super::document::{self, Document, DocumentError, PER_NODE, Value, WrittenRoute};

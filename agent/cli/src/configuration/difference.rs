@@ -1,12 +1,12 @@
 //! Describes how the settings and routes differ before and after an edit.
 
+use weave_exit_routes::{MAX_EXCEPTIONS, is_same};
 use weave_proto::local::configuration::Transition;
 use weave_proto::local::members::AbsenceMark;
 use weave_proto::local::status::{MembershipStatus, Status};
 use weave_proto::name::bytes_to_hex;
 use weave_proto::routes::Route;
 use weave_proto::text::abridged;
-use weave_routes::{MAX_EXCEPTIONS, is_same};
 use weave_settings::shared;
 use weave_settings::table::{Setting, TABLE, Values};
 use weave_status::absence::marks;

@@ -3,11 +3,11 @@
 //! The file is applied again and again, and each node chooses its own host name. So a name that is in use keeps its
 //! node, even a revoked one, and a new name means the member that was *admitted* with it.
 
+use weave_exit_routes::is_same;
 use weave_os::text::trim;
 use weave_proto::PeerName;
 use weave_proto::local::status::{MemberStatus, MembershipStatus};
 use weave_proto::routes::{ExitNode, Route};
-use weave_routes::is_same;
 use weave_settings::values::did_you_mean;
 
 /// Why a name means no member.

@@ -1,11 +1,11 @@
 //! Finds the protections that new settings and routes lift. Each is an *opening*, like a connection that new
 //! policies allow.
 
+use weave_exit_routes::selects;
 use weave_proto::Cidr;
 use weave_proto::local::configuration::Transition;
 use weave_proto::local::status::Status;
 use weave_proto::routes::Route;
-use weave_routes::selects;
 use weave_settings::table::{FLOW_READERS, GATEWAYS, Setting, TRUSTED_SUBNETS, Values};
 use weave_settings::values::SWITCH_OFF;
 

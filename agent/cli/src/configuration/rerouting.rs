@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use weave_exit_routes::{covers, selects};
 use weave_flow_log::{End, Flow};
 use weave_policy_advice::FlowName;
 use weave_proto::local::configuration::Transition;
 use weave_proto::routes::{Destination, Route};
-use weave_routes::{covers, selects};
 use weave_status::render::Table;
 use weave_status::routes::exit_names;
 

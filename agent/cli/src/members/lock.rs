@@ -216,7 +216,7 @@ pub(crate) fn unlock(
     let status = admin_status(agent, IN_KUBERNETES, terminal)?;
     // The agent refuses that too, but only after the operator has confirmed.
     if !status.node.routes.is_empty() {
-        return Err(CommandError::failed(weave_routes::RouteError::NeedsLock.to_string()));
+        return Err(CommandError::failed(weave_exit_routes::RouteError::NeedsLock.to_string()));
     }
     terminal.print_notes([
         "revoked nodes, old tokens and all invitations have the mesh secret, which is enough to join an unlocked mesh. \

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use weave_exit_routes::{covers, is_same, selects};
 use weave_policy::ClusterState;
 use weave_proto::local::status::Status;
 use weave_proto::routes::{Destination, Route};
 use weave_proto::text::abridged;
-use weave_routes::{covers, is_same, selects};
 use weave_settings::values::did_you_mean;
 
 use crate::client::AgentClient;

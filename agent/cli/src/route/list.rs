@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use weave_exit_routes::is_private;
 use weave_proto::Cidr;
 use weave_proto::local::status::{RouteStatus, Status};
 use weave_proto::text::abridged;
-use weave_routes::is_private;
 use weave_status::render::Table;
 use weave_status::routes::{active_names, exit_names, failures, source_changes};
 

@@ -4,8 +4,8 @@
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 
+use weave_links::{JoinToken, TOKEN_PREFIXES, TokenError};
 use weave_os::text::trim;
-use weave_peer::{JoinToken, TOKEN_PREFIXES, TokenError};
 use weave_settings::sources::{PASSWORD, TOKEN};
 
 use super::split;

@@ -95,14 +95,14 @@ fn existing_directory_keeps_the_blanks_in_its_name() {
     assert_eq!(data_dir(), path);
 }
 
-fn token() -> weave_peer::JoinToken {
-    weave_peer::JoinToken {
+fn token() -> weave_links::JoinToken {
+    weave_links::JoinToken {
         options: String::new(),
         invitation: None,
         universe: weave_proto::peer::UniverseId(7),
         peers: vec!["node1".parse().unwrap()],
         is_outside: false,
-        secrets: weave_peer::Secrets::from_lines("open sesame, said Ali Baba to the rock", "the join token")
+        secrets: weave_links::Secrets::from_lines("open sesame, said Ali Baba to the rock", "the join token")
             .unwrap(),
     }
 }

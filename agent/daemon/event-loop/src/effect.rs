@@ -2,12 +2,12 @@
 
 use std::net::SocketAddr;
 
+use weave_control_plane::{NodeSnapshot, QueryId, StoreOp};
 use weave_dataplane::driver::DriverCommand;
 use weave_ipam::{Answer, RequestError};
 use weave_members::MembersView;
 use weave_proto::PeerName;
 use weave_proto::peer::{Hello, Message, Refusal};
-use weave_router::{NodeSnapshot, QueryId, StoreOp};
 use weave_topology::{DialId, LinkId, Punch, Target, Watch};
 
 use crate::input::{CommitSender, ReplySender};

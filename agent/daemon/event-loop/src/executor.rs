@@ -11,13 +11,13 @@ use std::sync::Arc;
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinError;
+use weave_control_plane::{NodeSnapshot, StoreOp};
 use weave_dataplane::driver::DriverCommand;
+use weave_links::PeerNet;
 use weave_members::MembersView;
 use weave_os::task::TaskGroup;
-use weave_peer::PeerNet;
 use weave_proto::peer::Hello;
 use weave_reporting::notes::Notes;
-use weave_router::{NodeSnapshot, StoreOp};
 use weave_store::{RETRY_INTERVAL, Store, StoreError};
 
 use self::blocked::Blocked;
@@ -38,7 +38,7 @@ pub struct Executor {
     pub snapshots: watch::Sender<Option<NodeSnapshot>>,
     pub members: watch::Sender<MembersView>,
     pub tunnel: mpsc::UnboundedSender<DriverCommand>,
-    /// Queries that this agent should answer. The router limits their number.
+    /// Queries that this agent should answer. The control plane limits their number.
     pub queries: mpsc::UnboundedSender<QueryEvent>,
     /// The port of targets without one.
     pub port: u16,

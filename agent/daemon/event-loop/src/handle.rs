@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, oneshot};
+use weave_control_plane::{ControlPlane, QueryId, QueryResult, Question, Roster, RosterStep};
 use weave_ipam::reclaim::RingSnapshot;
 use weave_ipam::{Allocation, Answer, Request};
 use weave_os::random::random_bytes;
@@ -11,7 +12,6 @@ use weave_proto::peer::Query;
 use weave_proto::peer::exits::ExitListing;
 use weave_proto::peer::labels::NodeLabels;
 use weave_proto::{Cidr, PeerKey, PeerName};
-use weave_router::{QueryId, QueryResult, Question, Roster, RosterStep, Router};
 use weave_topology::Target;
 
 use crate::error::{EventLoopError, internal};
@@ -48,18 +48,20 @@ impl EventLoopHandle {
         self.call(Input::Ring).await
     }
 
-    /// Calls `read` with the router, and returns its result. The event loop is blocked meanwhile.
-    pub async fn read<T: Send + 'static>(&self, read: fn(&Router) -> T) -> Result<T, EventLoopError> {
-        self.call(|caller| Input::Read(Box::new(move |router| respond(caller, read(router))))).await
+    /// Calls `read` with the control plane, and returns its result. The event loop is blocked meanwhile.
+    pub async fn read<T: Send + 'static>(&self, read: fn(&ControlPlane) -> T) -> Result<T, EventLoopError> {
+        self.call(|caller| Input::Read(Box::new(move |control_plane| respond(caller, read(control_plane)))))
+            .await
     }
 
-    /// Like [`Self::read`], for a function that changes the router. Returns when the change is on the disk.
+    /// Like [`Self::read`], for a function that changes the control plane. Returns when the change is on the disk.
     pub async fn change<T: Send + 'static>(
         &self,
-        change: impl FnOnce(&mut Router, Instant) -> T + Send + 'static,
+        change: impl FnOnce(&mut ControlPlane, Instant) -> T + Send + 'static,
     ) -> Result<T, EventLoopError> {
         let (caller, result) = oneshot::channel();
-        let change = Box::new(|router: &mut Router, now| respond(caller, change(router, now)));
+        let change =
+            Box::new(|control_plane: &mut ControlPlane, now| respond(caller, change(control_plane, now)));
         self.commit(|done| Input::Change(change, done)).await?;
         result.await.map_err(|_| EventLoopError::Stopping)
     }
@@ -110,7 +112,7 @@ impl EventLoopHandle {
     }
 
     /// Merges the roster, which is the cluster's list of external nodes, and returns what to do about it.
-    /// `of_nodes` are the peers that Kubernetes Nodes name. See [`Router::sync_roster`].
+    /// `of_nodes` are the peers that Kubernetes Nodes name. See [`ControlPlane::sync_roster`].
     pub async fn sync_roster(
         &self,
         stored: Option<Roster>,

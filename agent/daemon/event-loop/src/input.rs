@@ -5,16 +5,16 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use tokio::sync::{mpsc, oneshot};
+use weave_control_plane::{ControlPlane, QueryId, QueryResult, Question, Roster, RosterStep};
 use weave_dataplane::driver::DriverEvent;
 use weave_ipam::reclaim::RingSnapshot;
 use weave_ipam::{Allocation, Answer, Request};
-use weave_peer::PeerEvent;
+use weave_links::PeerEvent;
 use weave_proto::peer::PodAddress;
 use weave_proto::peer::directory::Entries;
 use weave_proto::peer::exits::ExitListing;
 use weave_proto::peer::labels::NodeLabels;
 use weave_proto::{Cidr, PeerKey, PeerName};
-use weave_router::{QueryId, QueryResult, Question, Roster, RosterStep, Router};
 use weave_topology::{LookupError, Target};
 
 use crate::error::EventLoopError;
@@ -34,13 +34,13 @@ pub(crate) fn respond<T>(caller: oneshot::Sender<T>, answer: T) {
     let _ = caller.send(answer);
 }
 
-/// A function that changes the router.
-type RouterChange = Box<dyn FnOnce(&mut Router, Instant) + Send>;
+/// A function that changes the control plane.
+type RouterChange = Box<dyn FnOnce(&mut ControlPlane, Instant) + Send>;
 
 /// Who has named the peers to connect to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TargetOrigin {
-    /// The operator of this node. The router dials a short list of these completely, even in a large mesh.
+    /// The operator of this node. The control plane dials a short list of these completely, even in a large mesh.
     Operator,
     /// The Kubernetes cluster. All nodes get the same targets, so in a large mesh each dials only a sample.
     Cluster,
@@ -73,7 +73,7 @@ pub enum Input {
     NodeKeys(BTreeSet<PeerKey>),
     /// The unreachable peers that own addresses, and that no Kubernetes Node names.
     DeletedNodes(BTreeSet<PeerName>),
-    /// Merges the cluster's list of external nodes. See [`Router::sync_roster`].
+    /// Merges the cluster's list of external nodes. See [`ControlPlane::sync_roster`].
     Roster {
         /// The list as the cluster has stored it.
         stored: Option<Box<Roster>>,
@@ -100,9 +100,9 @@ pub enum Input {
     Labels(NodeLabels),
     /// How this node reaches the destinations of the routes that name it.
     ExitListing(ExitListing),
-    /// Calls the function with the router.
-    Read(Box<dyn FnOnce(&Router) + Send>),
-    /// Calls the function with the router, and confirms when its changes are on the disk.
+    /// Calls the function with the control plane.
+    Read(Box<dyn FnOnce(&ControlPlane) + Send>),
+    /// Calls the function with the control plane, and confirms when its changes are on the disk.
     Change(RouterChange, CommitSender),
     /// Another module has changed something that the status shows.
     Refresh,

@@ -1,4 +1,4 @@
-//! The event loop passes inputs to the router, and the executor carries out the router's outputs.
+//! The event loop passes inputs to the control plane, and the executor carries out the control plane's outputs.
 //!
 //! ```text
 //!   peers ─────────────────┐                              ┌─> store     (committed first)
@@ -13,7 +13,7 @@
 //! They are two tasks, and only the executor does I/O. So the event loop handles inputs during a slow commit,
 //! until the queue of batches is full. If a caller disconnects, its request is cancelled.
 //!
-//! A *turn* is one pass of the loop: it handles what has arrived, and passes the router's outputs to the
+//! A *turn* is one pass of the loop: it handles what has arrived, and passes the control plane's outputs to the
 //! executor as one batch. Messages of peers and events of the data plane have their own queues ([`Inbox`]).
 //! Each turn handles them for at most [`MESSAGES_TIME`], so that a peer that sends too many does not delay
 //! timers and requests for addresses.
@@ -35,16 +35,16 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{mpsc, watch};
+use weave_control_plane::{ControlPlane, QueryId};
 use weave_dataplane::driver::DriverEvent;
 use weave_ipam::RequestId;
+use weave_links::PeerEvent;
 use weave_members::MembersView;
 use weave_os::time::unix_time;
-use weave_peer::PeerEvent;
 use weave_proto::peer::directory::Directory;
 use weave_proto::peer::exits::ExitListing;
 use weave_proto::peer::{PodAddress, RoutedBody};
 use weave_reporting::recorder::recorder;
-use weave_router::{QueryId, Router};
 
 pub use allocations::Allocations;
 pub use effect::{Batch, QueryEvent};
@@ -63,9 +63,9 @@ const MESSAGES_TIME: Duration = Duration::from_millis(5);
 /// The member list of a locked mesh. A change arrives after the attempt to store it, even a failed one.
 pub type MembersReceiver = watch::Receiver<MembersView>;
 
-/// Owns the router and the callers that wait for answers.
+/// Owns the control plane and the callers that wait for answers.
 pub struct EventLoop {
-    router: Router,
+    control_plane: ControlPlane,
     inbox: Inbox,
     batches: mpsc::Sender<Batch>,
     pods: mpsc::Sender<PodAddress>,
@@ -84,20 +84,20 @@ pub struct EventLoop {
 }
 
 impl EventLoop {
-    /// Creates the event loop for a new router. [`Self::run`] carries out the router's first outputs. `pods`
+    /// Creates the event loop for a new control plane. [`Self::run`] carries out the control plane's first outputs. `pods`
     /// gets the new pods of other nodes. What it cannot hold is dropped, because the API server reports the
     /// same addresses later.
     pub fn new(
-        router: Router,
+        control_plane: ControlPlane,
         inbox: Inbox,
         batches: mpsc::Sender<Batch>,
         pods: mpsc::Sender<PodAddress>,
         mut status: status_publisher::StatusPublisher,
     ) -> Self {
         // Other tasks may run before the first turn, and would take the empty status for the state of this peer.
-        status.publish_before_start(&router, Instant::now());
+        status.publish_before_start(&control_plane, Instant::now());
         Self {
-            router,
+            control_plane,
             inbox,
             batches,
             pods,
@@ -135,7 +135,7 @@ impl EventLoop {
     }
 
     fn publish_allocations(&self) {
-        self.allocations.publish(self.router.ipam().allocations());
+        self.allocations.publish(self.control_plane.ipam().allocations());
     }
 
     /// Runs until all senders of inputs are gone or the executor has ended. It can be cancelled at any time,
@@ -143,7 +143,7 @@ impl EventLoop {
     pub async fn run(mut self) {
         let mut inputs = Vec::with_capacity(INPUTS_PER_TURN);
         loop {
-            // Flush before waiting: a new router has outputs before its first input.
+            // Flush before waiting: a new control plane has outputs before its first input.
             if self.end_turn().await.is_err() {
                 return;
             }
@@ -151,14 +151,14 @@ impl EventLoop {
             let Some(messages) = self.wait_for_work(&mut inputs).await else { return };
 
             let now = Instant::now();
-            self.router.set_wall_clock(unix_time(), now);
+            self.control_plane.set_wall_clock(unix_time(), now);
             for input in inputs.drain(..) {
                 self.handle_input(input, now);
             }
             self.handle_messages(messages, now);
 
-            if self.router.poll_timeout().is_some_and(|(at, _)| at <= now) {
-                self.router.handle_timeout(now);
+            if self.control_plane.poll_timeout().is_some_and(|(at, _)| at <= now) {
+                self.control_plane.handle_timeout(now);
             }
             self.drop_cancelled(now);
 
@@ -185,7 +185,7 @@ impl EventLoop {
             Some(report) = self.inbox.reports.recv() => {
                 return Some(Messages { event: None, report: Some(report) });
             }
-            Some(pods) = self.inbox.new_pods.recv() => self.router.announce_pods(pods, Instant::now()),
+            Some(pods) = self.inbox.new_pods.recv() => self.control_plane.announce_pods(pods, Instant::now()),
             Ok(()) = self.status.notes.changed() => self.status.mark_notes_changed(),
             Some(request) = self.status.requests.recv() => self.status.add_request(request),
             () = sleep_until(wake) => {}
@@ -215,59 +215,61 @@ impl EventLoop {
     }
 
     fn wake_at(&self) -> Option<Instant> {
-        let router = self.router.poll_timeout().map(|(at, _)| at);
-        earliest(router, self.status.due())
+        let control_plane = self.control_plane.poll_timeout().map(|(at, _)| at);
+        earliest(control_plane, self.status.due())
     }
 
     fn handle_input(&mut self, input: Input, now: Instant) {
         match input {
             Input::Peer(event) => self.on_event(event, now),
-            Input::Resolved(target, found) => self.router.handle_resolved(&target, found, now),
+            Input::Resolved(target, found) => self.control_plane.handle_resolved(&target, found, now),
             Input::Request(request, caller) => {
                 let id = self.next_request;
                 self.next_request += 1;
                 self.callers.insert(id, caller);
-                self.router.handle_request(RequestId(id), request, now);
+                self.control_plane.handle_request(RequestId(id), request, now);
             }
             Input::Connect { targets, earlier, origin, done } => {
-                // In a large mesh, the router dials only a sample of the cluster's targets.
+                // In a large mesh, the control plane dials only a sample of the cluster's targets.
                 if origin == TargetOrigin::Operator {
-                    self.router.exempt_from_sample(&targets);
+                    self.control_plane.exempt_from_sample(&targets);
                 }
                 match earlier {
-                    EarlierTargets::Keep => self.router.add_targets(targets, now),
-                    EarlierTargets::Remove => self.router.replace_targets(targets, now),
+                    EarlierTargets::Keep => self.control_plane.add_targets(targets, now),
+                    EarlierTargets::Remove => self.control_plane.replace_targets(targets, now),
                 }
                 self.confirmations.push(done);
             }
             Input::Forget { targets, done } => {
-                self.router.forget(&targets, now);
+                self.control_plane.forget(&targets, now);
                 self.confirmations.push(done);
             }
-            Input::Secrets(secrets) => self.router.handle_secrets(secrets, now),
+            Input::Secrets(secrets) => self.control_plane.handle_secrets(secrets, now),
             Input::OwnSubnets(subnets) => {
-                self.router.handle_own_subnets(subnets, now);
+                self.control_plane.handle_own_subnets(subnets, now);
                 self.status.mark_changed();
             }
-            Input::NodeKeys(keys) => self.router.set_node_keys(&keys, now),
+            Input::NodeKeys(keys) => self.control_plane.set_node_keys(&keys, now),
             Input::DeletedNodes(peers) => self.status.set_deleted_nodes(peers),
             Input::Roster { stored, of_nodes, caller } => {
-                respond(caller, self.router.sync_roster(stored.as_deref(), of_nodes, now));
+                respond(caller, self.control_plane.sync_roster(stored.as_deref(), of_nodes, now));
                 self.status.mark_changed();
             }
             Input::Ask(question, caller) => {
                 self.asking.insert(question.id, caller);
-                self.router.ask(question, now);
+                self.control_plane.ask(question, now);
             }
-            Input::Answer { from, id, result } => self.router.answer(from, id, result, now),
-            Input::List(caller) => respond(caller, self.router.ipam().allocations().cloned().collect()),
-            Input::Ring(caller) => respond(caller, self.router.ipam().ring_snapshot()),
-            Input::Entries(entries) => self.router.set_entries(entries, now),
-            Input::Labels(labels) => self.router.set_labels(labels, now),
-            Input::ExitListing(listing) => self.router.set_exit_listing(listing, now),
-            Input::Read(read) => read(&self.router),
+            Input::Answer { from, id, result } => self.control_plane.answer(from, id, result, now),
+            Input::List(caller) => {
+                respond(caller, self.control_plane.ipam().allocations().cloned().collect())
+            }
+            Input::Ring(caller) => respond(caller, self.control_plane.ipam().ring_snapshot()),
+            Input::Entries(entries) => self.control_plane.set_entries(entries, now),
+            Input::Labels(labels) => self.control_plane.set_labels(labels, now),
+            Input::ExitListing(listing) => self.control_plane.set_exit_listing(listing, now),
+            Input::Read(read) => read(&self.control_plane),
             Input::Change(change, done) => {
-                change(&mut self.router, now);
+                change(&mut self.control_plane, now);
                 self.confirmations.push(done);
             }
             Input::Refresh => self.status.mark_changed(),
@@ -276,46 +278,50 @@ impl EventLoop {
 
     fn on_report(&mut self, report: DriverEvent, now: Instant) {
         match report {
-            DriverEvent::Link(link, message) => self.router.send_on_link(link, message),
-            DriverEvent::VxlanSource(peer, addr) => self.router.handle_vxlan_source(peer, addr, now),
+            DriverEvent::Link(link, message) => self.control_plane.send_on_link(link, message),
+            DriverEvent::VxlanSource(peer, addr) => self.control_plane.handle_vxlan_source(peer, addr, now),
             DriverEvent::Transport(event) => {
-                self.router.handle_transport(event, now);
+                self.control_plane.handle_transport(event, now);
                 self.status.mark_changed();
             }
             DriverEvent::ProbeReply(reply) => {
-                self.router.handle_probe_reply(reply, now);
+                self.control_plane.handle_probe_reply(reply, now);
                 self.status.mark_figures_changed();
             }
-            DriverEvent::Traffic(peers) => self.router.handle_traffic(&peers, now),
-            DriverEvent::Contact(peer, method) => self.router.handle_contact(peer, method, now),
-            DriverEvent::UrgentProbe(peer) => self.router.handle_urgent_probe(peer, now),
-            DriverEvent::Roamed(peer, addr) => self.router.handle_roamed(peer, addr, now),
-            DriverEvent::Relayed(peers) => self.router.handle_relay_traffic(&peers, now),
+            DriverEvent::Traffic(peers) => self.control_plane.handle_traffic(&peers, now),
+            DriverEvent::Contact(peer, method) => self.control_plane.handle_contact(peer, method, now),
+            DriverEvent::UrgentProbe(peer) => self.control_plane.handle_urgent_probe(peer, now),
+            DriverEvent::Roamed(peer, addr) => self.control_plane.handle_roamed(peer, addr, now),
+            DriverEvent::Relayed(peers) => self.control_plane.handle_relay_traffic(&peers, now),
             DriverEvent::Stats(stats) => self.status.set_stats(*stats),
             DriverEvent::Handshake(to, message) => {
-                self.router.send_routed(to, RoutedBody::Handshake(message), now)
+                self.control_plane.send_routed(to, RoutedBody::Handshake(message), now)
             }
         }
     }
 
     fn on_event(&mut self, event: PeerEvent, now: Instant) {
         match event {
-            PeerEvent::LinkUp(up) => self.router.handle_link_up(*up, now),
-            PeerEvent::LinkDown { link, reason } => self.router.handle_link_down(link, reason, now),
-            PeerEvent::DialFailed { dial, reason } => self.router.handle_dial_failed(dial, reason, now),
-            PeerEvent::Refused { addr, reason } => self.router.handle_inbound_refused(addr, reason, now),
-            PeerEvent::PortTested { link, state } => self.router.handle_port_test(link, state, now),
-            PeerEvent::Message { link, message } => self.router.handle_message(link, message, now),
+            PeerEvent::LinkUp(up) => self.control_plane.handle_link_up(*up, now),
+            PeerEvent::LinkDown { link, reason } => self.control_plane.handle_link_down(link, reason, now),
+            PeerEvent::DialFailed { dial, reason } => {
+                self.control_plane.handle_dial_failed(dial, reason, now)
+            }
+            PeerEvent::Refused { addr, reason } => {
+                self.control_plane.handle_inbound_refused(addr, reason, now)
+            }
+            PeerEvent::PortTested { link, state } => self.control_plane.handle_port_test(link, state, now),
+            PeerEvent::Message { link, message } => self.control_plane.handle_message(link, message, now),
         }
     }
 
     /// Cancels the requests of callers that have gone.
     fn drop_cancelled(&mut self, now: Instant) {
         for (id, _) in self.callers.extract_if(.., |_, caller| caller.is_closed()) {
-            self.router.handle_cancel(RequestId(id), now);
+            self.control_plane.handle_cancel(RequestId(id), now);
         }
         for (id, _) in self.asking.extract_if(.., |_, caller| caller.is_closed()) {
-            self.router.cancel_query(id, now);
+            self.control_plane.cancel_query(id, now);
         }
     }
 }

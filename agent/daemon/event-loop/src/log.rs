@@ -1,8 +1,8 @@
-//! Logs what the router reports for the operator: events such as a new link or a changed path, and addresses
+//! Logs what the control plane reports for the operator: events such as a new link or a changed path, and addresses
 //! that pods have lost.
 
+use weave_control_plane::Notice;
 use weave_proto::local::cni::AttachmentKey;
-use weave_router::Notice;
 use weave_topology::Notice as TopologyNotice;
 
 /// Logs a notice with the target of the crate that has raised it, so that the operator can filter by it.

@@ -11,7 +11,7 @@ use crate::input::Input;
 /// Limit of lookups at the same time. Each blocks a thread for as long as the name server is silent.
 pub const MAX_LOOKUPS: usize = 16;
 
-/// How long a lookup waits for a free slot. It gives up before the router repeats it, so the queue cannot
+/// How long a lookup waits for a free slot. It gives up before the control plane repeats it, so the queue cannot
 /// grow.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(10);
 

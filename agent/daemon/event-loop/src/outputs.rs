@@ -1,14 +1,14 @@
-//! Ends a turn of the event loop: turns the router's outputs into a batch for the executor, and updates the
+//! Ends a turn of the event loop: turns the control plane's outputs into a batch for the executor, and updates the
 //! status.
 
 use std::time::Instant;
 
 use tokio::sync::watch;
+use weave_control_plane::Output;
 use weave_dataplane::driver::DriverCommand;
 use weave_proto::PeerName;
 use weave_proto::peer::PodAddress;
 use weave_proto::peer::directory::{Directory, ListedPeer};
-use weave_router::Output;
 
 use crate::effect::{Batch, Effect, QueryEvent};
 use crate::input::respond;
@@ -18,11 +18,11 @@ use crate::{EventLoop, log};
 pub(crate) struct ExecutorGone;
 
 impl EventLoop {
-    /// Passes the router's outputs to the executor, and then the confirmations of changes. Updates the
+    /// Passes the control plane's outputs to the executor, and then the confirmations of changes. Updates the
     /// status if it is due.
     pub(crate) async fn end_turn(&mut self) -> Result<(), ExecutorGone> {
         let mut batch = Batch::default();
-        while let Some(output) = self.router.poll_output() {
+        while let Some(output) = self.control_plane.poll_output() {
             self.dispatch(output, &mut batch);
         }
         batch.effects.extend(self.confirmations.drain(..).map(Effect::Ack));
@@ -130,15 +130,15 @@ impl EventLoop {
         // there request a complete status, which is computed on demand.
         let confirmed = if self.status.is_brief() { None } else { Confirmed::by(batch) };
         match confirmed {
-            Some(Confirmed::Mesh) => self.status.publish(&self.router, Instant::now()),
+            Some(Confirmed::Mesh) => self.status.publish(&self.control_plane, Instant::now()),
             Some(Confirmed::Addresses) => {
-                let has_published = self.status.publish_if_due(&self.router, Instant::now());
+                let has_published = self.status.publish_if_due(&self.control_plane, Instant::now());
                 if !has_published {
-                    self.status.publish_addresses(&self.router, Instant::now());
+                    self.status.publish_addresses(&self.control_plane, Instant::now());
                 }
             }
             None => {
-                self.status.publish_if_due(&self.router, Instant::now());
+                self.status.publish_if_due(&self.control_plane, Instant::now());
             }
         }
     }

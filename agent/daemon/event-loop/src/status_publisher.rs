@@ -18,6 +18,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::{mpsc, watch};
+use weave_control_plane::ControlPlane;
 use weave_dataplane::driver::DataplaneStats;
 use weave_members::MembersView;
 use weave_os::time::unix_time;
@@ -25,7 +26,6 @@ use weave_proto::PeerName;
 use weave_proto::local::status::{NodeStatus, Status};
 use weave_proto::peer::is_large_mesh;
 use weave_reporting::notes::ProblemKind;
-use weave_router::Router;
 use weave_status::last_seen::LastSeen;
 use weave_status::problems::{Problem, ProblemTracker, Problems};
 use weave_status::{AllocationNamer, StatusReceiver, StatusRequest, StatusSnapshot};
@@ -153,34 +153,34 @@ impl StatusPublisher {
 
     /// Publishes the status if an update or an answer is due, and then answers the callers if that is due.
     /// Returns whether it has published.
-    pub(super) fn publish_if_due(&mut self, router: &Router, now: Instant) -> bool {
+    pub(super) fn publish_if_due(&mut self, control_plane: &ControlPlane, now: Instant) -> bool {
         let is_due = !self.schedule.has_updated() || self.due().is_some_and(|at| at <= now);
         if is_due {
-            self.publish(router, now);
+            self.publish(control_plane, now);
         }
         if self.answer_due().is_some_and(|at| at <= now) {
-            self.answer_callers(router, now);
+            self.answer_callers(control_plane, now);
         }
         is_due
     }
 
     /// Publishes the status at once. It is brief in a large mesh, and complete otherwise.
-    pub(super) fn publish(&mut self, router: &Router, now: Instant) {
+    pub(super) fn publish(&mut self, control_plane: &ControlPlane, now: Instant) {
         if self.schedule.has_changes() {
             self.collector.mark_links_changed();
         }
 
         let begun = Instant::now();
         // The topology always includes this peer.
-        let other_peers = router.topology().peers().count() - 1;
+        let other_peers = control_plane.topology().peers().count() - 1;
         self.is_brief = is_large_mesh(other_peers);
-        let mut status = self.collector.collect_brief(router, now);
+        let mut status = self.collector.collect_brief(control_plane, now);
         let snapshot = if self.is_brief {
-            let raised = self.raised_problems(router);
+            let raised = self.raised_problems(control_plane);
             let problems = self.problems.update_brief(&mut status, raised, unix_time());
             StatusSnapshot::brief(status, problems, self.request_sender.clone())
         } else {
-            let problems = self.complete(&mut status, router, now);
+            let problems = self.complete(&mut status, control_plane, now);
             StatusSnapshot::complete(status, problems)
         };
 
@@ -192,15 +192,15 @@ impl StatusPublisher {
     }
 
     /// Like [`Self::publish`], but does not delay the first update of the running event loop.
-    pub(super) fn publish_before_start(&mut self, router: &Router, now: Instant) {
-        self.publish(router, now);
+    pub(super) fn publish_before_start(&mut self, control_plane: &ControlPlane, now: Instant) {
+        self.publish(control_plane, now);
         self.schedule = Schedule::new();
     }
 
     /// Publishes the current addresses, but keeps the last lists of peers and problems.
-    pub(super) fn publish_addresses(&mut self, router: &Router, now: Instant) {
-        let mut status = self.collector.collect_local(router, now);
-        let raised = self.raised_problems(router);
+    pub(super) fn publish_addresses(&mut self, control_plane: &ControlPlane, now: Instant) {
+        let mut status = self.collector.collect_local(control_plane, now);
+        let raised = self.raised_problems(control_plane);
         self.published.send_modify(|snapshot| {
             let last = snapshot.make_mut();
             status.router = std::mem::take(&mut last.router);
@@ -211,11 +211,11 @@ impl StatusPublisher {
     }
 
     /// Completes the status that was just published, and sends it to all callers.
-    fn answer_callers(&mut self, router: &Router, now: Instant) {
+    fn answer_callers(&mut self, control_plane: &ControlPlane, now: Instant) {
         let begun = Instant::now();
         let mut status = Status::clone(&self.published.borrow());
         self.collector.mark_links_changed();
-        self.complete(&mut status, router, now);
+        self.complete(&mut status, control_plane, now);
         let status = Arc::new(status);
         for caller in self.callers.drain(..) {
             respond(caller, Arc::clone(&status));
@@ -224,22 +224,22 @@ impl StatusPublisher {
     }
 
     /// Adds the peers, the targets and the problems to a brief status. Returns the problems.
-    fn complete(&mut self, status: &mut Status, router: &Router, now: Instant) -> Problems {
-        self.collector.add_peers(status, router, now);
+    fn complete(&mut self, status: &mut Status, control_plane: &ControlPlane, now: Instant) -> Problems {
+        self.collector.add_peers(status, control_plane, now);
         if self.is_brief {
             // Brief updates read no links, so none of them would read the rest.
-            self.collector.catch_up_links(status, router);
+            self.collector.catch_up_links(status, control_plane);
         } else {
-            self.collector.add_links(status, router);
+            self.collector.add_links(status, control_plane);
         }
-        let raised = self.raised_problems(router);
+        let raised = self.raised_problems(control_plane);
         self.problems.update(status, raised, unix_time())
     }
 
-    fn raised_problems(&self, router: &Router) -> Vec<Problem> {
+    fn raised_problems(&self, control_plane: &ControlPlane) -> Vec<Problem> {
         let mut problems = raised::by_options(self.collector.option_warnings());
         problems.extend(raised::by_tasks(&self.notes.borrow()));
-        problems.extend(raised::by_router(router));
+        problems.extend(raised::by_control_plane(control_plane));
         problems
     }
 }

@@ -44,10 +44,11 @@ async fn a_request_waits_for_one_portion_of_a_flood() {
         reports.send(DriverEvent::Link(link.link, message)).unwrap();
     }
     let inbox = Inbox { inputs: requests, events: happened, reports: reported, new_pods: mpsc::channel(1).1 };
-    let event_loop = EventLoop::new(router(&me, &[]), inbox, effects, mpsc::channel(1).0, publisher(&me).0);
+    let event_loop =
+        EventLoop::new(control_plane(&me, &[]), inbox, effects, mpsc::channel(1).0, publisher(&me).0);
     let _running = task::spawn("event_loop", event_loop.run());
 
-    // The router itself causes the first batch. The second one shows that the flood has begun.
+    // The control plane itself causes the first batch. The second one shows that the flood has begun.
     for _ in 0..2 {
         performed.recv().await.unwrap();
     }
@@ -67,8 +68,8 @@ async fn a_request_waits_for_one_portion_of_a_flood() {
     );
 }
 
-/// Returns a router with a neighbour and `peers` other peers, each with `links` links.
-fn large_router(me: &Identity, peers: usize, links: u16, now: Instant) -> Router {
+/// Returns a control plane with a neighbour and `peers` other peers, each with `links` links.
+fn large_peer(me: &Identity, peers: usize, links: u16, now: Instant) -> ControlPlane {
     let link = link_up();
     let addr = link.addr;
     let link_advertisement = |number: u16| {
@@ -76,18 +77,22 @@ fn large_router(me: &Identity, peers: usize, links: u16, now: Instant) -> Router
         AdvertisedLink { peer: PeerName::from_bits([2, 0, 0, 0, high, low]), addr, outbound: true }
     };
     let links: Vec<AdvertisedLink> = (0..links).map(link_advertisement).collect();
-    let mut router = router(me, &[]);
-    router.handle_link_up(link.clone(), now);
+    let mut control_plane = control_plane(me, &[]);
+    control_plane.handle_link_up(link.clone(), now);
     let advertisements = (0..peers).map(|_| invented(links.clone()));
-    router.handle_message(link.link, Message::Topology(advertisements.collect()), now);
-    router
+    control_plane.handle_message(link.link, Message::Topology(advertisements.collect()), now);
+    control_plane
 }
 
 /// Requests the complete status. Returns how many peers have `links` links in it.
-fn ask(publisher: &mut status_publisher::StatusPublisher, router: &Router, links: usize) -> usize {
+fn ask(
+    publisher: &mut status_publisher::StatusPublisher,
+    control_plane: &ControlPlane,
+    links: usize,
+) -> usize {
     let (request, mut answer) = oneshot::channel();
     publisher.add_request(request);
-    publisher.publish_if_due(router, publisher.due().unwrap());
+    publisher.publish_if_due(control_plane, publisher.due().unwrap());
     answer.try_recv().unwrap().router.peers.iter().filter(|peer| peer.links.len() == links).count()
 }
 
@@ -95,10 +100,10 @@ fn ask(publisher: &mut status_publisher::StatusPublisher, router: &Router, links
 fn very_many_links_are_listed_in_several_answers() {
     const PEERS: usize = 120;
     let (now, me) = (Instant::now(), Identity::generate(PeerUid(1)).unwrap());
-    let (router, (mut publisher, _status)) = (large_router(&me, PEERS, 1_000, now), publisher(&me));
-    publisher.publish(&router, now);
-    assert!((1..PEERS).contains(&ask(&mut publisher, &router, 1_000)));
-    assert_eq!((ask(&mut publisher, &router, 1_000), publisher.due()), (PEERS, None));
+    let (control_plane, (mut publisher, _status)) = (large_peer(&me, PEERS, 1_000, now), publisher(&me));
+    publisher.publish(&control_plane, now);
+    assert!((1..PEERS).contains(&ask(&mut publisher, &control_plane, 1_000)));
+    assert_eq!((ask(&mut publisher, &control_plane, 1_000), publisher.due()), (PEERS, None));
 }
 
 #[test]
@@ -107,10 +112,11 @@ fn large_mesh_lists_its_peers_only_on_request() {
     let (now, me) = (Instant::now(), Identity::generate(PeerUid(1)).unwrap());
     let address = Some(Ipv4Addr::new(10, 32, 0, 1).into());
     let (node, receiver) = watch::channel(NodeStatus { address, ..NodeStatus::default() });
-    let (router, (mut publisher, status)) = (large_router(&me, PEERS, 18, now), publisher_of(&me, receiver));
+    let (control_plane, (mut publisher, status)) =
+        (large_peer(&me, PEERS, 18, now), publisher_of(&me, receiver));
     let updates = (0..600).filter(|&step| {
         publisher.mark_changed();
-        publisher.publish_if_due(&router, now + step * Duration::from_millis(100))
+        publisher.publish_if_due(&control_plane, now + step * Duration::from_millis(100))
     });
     assert_eq!(updates.count(), 12, "a minute with ten changes per second");
     assert!(status.borrow().is_ready() && status.borrow().router.peers.is_empty());
@@ -118,23 +124,23 @@ fn large_mesh_lists_its_peers_only_on_request() {
     let routine = publisher.due().unwrap();
     node.send_modify(|node| node.hidden = true);
     assert!(publisher.due().unwrap() < routine, "`weave hide` waits for the node's state");
-    assert_eq!(ask(&mut publisher, &router, 18), PEERS);
+    assert_eq!(ask(&mut publisher, &control_plane, 18), PEERS);
     assert!(status.borrow().node.hidden && status.borrow().router.peers.is_empty());
 
     let (request, mut answer) = oneshot::channel();
     publisher.add_request(request);
-    publisher.publish_if_due(&router, now);
+    publisher.publish_if_due(&control_plane, now);
     assert!(answer.try_recv().is_err(), "a pause follows each answer");
 }
 
 #[tokio::test]
 async fn event_loop_answers_requests_for_the_complete_status() {
     let me = Identity::generate(PeerUid(1)).unwrap();
-    let (router, (publisher, mut status)) = (large_router(&me, 40, 8, Instant::now()), publisher(&me));
+    let (control_plane, (publisher, mut status)) = (large_peer(&me, 40, 8, Instant::now()), publisher(&me));
     let ((_inputs, inputs), (effects, _performed)) = (mpsc::channel(1), mpsc::channel(1_000));
     let (events, reports, new_pods) = (mpsc::channel(1).1, mpsc::unbounded_channel().1, mpsc::channel(1).1);
     let inbox = Inbox { inputs, events, reports, new_pods };
-    let event_loop = EventLoop::new(router, inbox, effects, mpsc::channel(1).0, publisher);
+    let event_loop = EventLoop::new(control_plane, inbox, effects, mpsc::channel(1).0, publisher);
     let running = task::spawn("event_loop", event_loop.run());
     status.changed().await.unwrap();
     assert!(status.borrow().router.peers.is_empty());
@@ -152,7 +158,7 @@ fn status_has_the_universe_and_the_port_before_the_event_loop_runs() {
     let (events, reports, new_pods) = (mpsc::channel(1).1, mpsc::unbounded_channel().1, mpsc::channel(1).1);
     let inbox = Inbox { inputs: mpsc::channel(1).1, events, reports, new_pods };
     let _event_loop =
-        EventLoop::new(router(&me, &[]), inbox, mpsc::channel(1).0, mpsc::channel(1).0, publisher);
+        EventLoop::new(control_plane(&me, &[]), inbox, mpsc::channel(1).0, mpsc::channel(1).0, publisher);
 
     let status = status.borrow();
     assert!(status.ipam.as_ref().is_some_and(|ipam| ipam.universe.is_some()));
@@ -171,15 +177,15 @@ async fn announced_pods_are_sent_and_received_through_the_event_loop() {
     let member = Identity::generate(PeerUid(1)).unwrap();
     let link = link_with(&member);
     let (src, id) = (link.hello.name, link.link);
-    let router = router(&me, &[src]);
-    let owned_by = |peer| match router.ipam().ranges()[&peer][0].first() {
+    let control_plane = control_plane(&me, &[src]);
+    let owned_by = |peer| match control_plane.ipam().ranges()[&peer][0].first() {
         IpAddr::V4(address) => PodAddress { namespace: "shop".to_owned(), name: "web-0".to_owned(), address },
         IpAddr::V6(address) => panic!("{address} is not in the range"),
     };
     let (own, other) = (owned_by(me.name()), owned_by(src));
     let (attached, new_pods) = mpsc::channel(1);
     let inbox = Inbox { inputs: requests, events: happened, reports: reported, new_pods };
-    let event_loop = EventLoop::new(router, inbox, effects, pods, publisher(&me).0);
+    let event_loop = EventLoop::new(control_plane, inbox, effects, pods, publisher(&me).0);
     let _running = task::spawn("event_loop", event_loop.run());
 
     inputs.send(Input::Peer(PeerEvent::LinkUp(Box::new(link)))).await.ok().unwrap();
@@ -218,7 +224,7 @@ async fn announced_pods_are_sent_and_received_through_the_event_loop() {
 fn published_status_matches_its_schema_and_names_unreachable_owners() {
     let (me, other) = (Identity::generate(PeerUid(1)).unwrap(), Identity::generate(PeerUid(1)).unwrap());
     let (mut publisher, status) = publisher(&me);
-    publisher.publish(&router(&me, &[other.name()]), Instant::now());
+    publisher.publish(&control_plane(&me, &[other.name()]), Instant::now());
     let status = status.borrow();
     weave_status::samples::schema::assert_valid(&status);
     let detail = format!("{} (has never proved its key to this agent)", other.name());
@@ -226,8 +232,8 @@ fn published_status_matches_its_schema_and_names_unreachable_owners() {
     assert!(status.problems.iter().any(is_named), "{:?}", status.problems);
 }
 
-/// Returns a router that shares the range with the peers `others`.
-fn router(me: &Identity, others: &[PeerName]) -> Router {
+/// Returns a control plane that shares the range with the peers `others`.
+fn control_plane(me: &Identity, others: &[PeerName]) -> ControlPlane {
     let universe: Cidr = "10.32.0.0/16".parse().unwrap();
     let topology = weave_topology::Config {
         wire: SUPPORTED_VERSIONS,
@@ -248,7 +254,7 @@ fn router(me: &Identity, others: &[PeerName]) -> Router {
     };
     let mode = Mode::Seed(others.iter().copied().chain([me.name()]).collect());
     let signer = std::sync::Arc::new(me.clone());
-    let config = weave_router::Config {
+    let config = weave_control_plane::Config {
         topology,
         ipam: weave_ipam::Config { me: me.name(), signer, range: universe, mode, alone: true },
         restored: weave_ipam::Restored::default(),
@@ -258,7 +264,7 @@ fn router(me: &Identity, others: &[PeerName]) -> Router {
         members: Default::default(),
         encryption: EncryptionPolicy::default(),
     };
-    Router::new(config, 1, Instant::now()).unwrap()
+    ControlPlane::new(config, 1, Instant::now()).unwrap()
 }
 
 fn publisher(me: &Identity) -> (status_publisher::StatusPublisher, StatusReceiver) {

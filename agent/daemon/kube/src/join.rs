@@ -290,7 +290,7 @@ impl Joiner<'_> {
         }
         match secret::reason_to_wait(nodes, &self.cluster.node, waited) {
             Some(reason) => Err(WaitReason::OtherAgents(reason).into()),
-            None => Ok(weave_peer::random_secret()),
+            None => Ok(weave_links::random_secret()),
         }
     }
 

@@ -15,11 +15,11 @@ use k8s_openapi::api::core::v1::ConfigMap;
 use kube::runtime::watcher::Config;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
+use weave_control_plane::{Roster, RosterStep};
 use weave_os::task;
 use weave_proto::local::status::Status;
 use weave_proto::{AddressRange, PeerName};
 use weave_reporting::notes::ProblemKind;
-use weave_router::{Roster, RosterStep};
 
 use self::problems::{RosterProblem, SaveError, find_unmarked};
 use super::Cluster;

@@ -10,10 +10,10 @@ use kube::runtime::watcher::Config;
 use serde::Deserialize;
 use tokio::sync::watch;
 use tokio::time::sleep;
+use weave_exit_routes::{RouteError, RouteList};
 use weave_os::task;
 use weave_proto::Cidr;
 use weave_proto::routes::{Destination, ExitNode, Route};
-use weave_routes::{RouteError, RouteList};
 
 use super::Cluster;
 use super::api::ApiErrorKind;

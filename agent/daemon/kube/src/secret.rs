@@ -2,7 +2,7 @@
 //! has a copy.
 //!
 //! The agent reads the copy, so that it needs the API server only for its first start. Changes of the Secret
-//! are written to the copy, which [`weave_peer`] watches. The Secret's value has the format of
+//! are written to the copy, which [`weave_links`] watches. The Secret's value has the format of
 //! `--secret-file`, with one secret per line. So three edits replace the secret without an outage: add the
 //! new one as a second line, swap the lines, delete the old one.
 //!

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
+use weave_control_plane::ControlPlane;
 use weave_reporting::notes::ProblemKind;
-use weave_router::Router;
 
 use crate::Cluster;
 use crate::api::ApiErrorKind;
@@ -23,7 +23,7 @@ impl Cluster {
     pub(super) async fn check_update_strategy(&self, context: &AgentContext) {
         loop {
             // The event loop fails to answer only while the agent stops.
-            let Ok(encrypts) = context.event_loop.read(Router::needs_encryption).await else { return };
+            let Ok(encrypts) = context.event_loop.read(ControlPlane::needs_encryption).await else { return };
             if !encrypts && !context.always_carries_packets {
                 context.notes.set(ProblemKind::UpdateStrategy, None);
                 tokio::time::sleep(CHECK_INTERVAL).await;

@@ -6,24 +6,24 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use anyhow::{Context as _, Result, bail};
+use weave_control_plane::ControlPlane;
 use weave_controllers::membership::locked;
 use weave_controllers::membership::trust::TrustPlan;
 use weave_dataplane::driver::{DriverSettings, TunnelError};
 use weave_event_loop::status_publisher::StaticStatus;
 use weave_ipam::{Mode, RestoreError};
+use weave_links::Secrets;
 use weave_node::net::{NodeNetwork, own};
 use weave_node::spec::{Exposure, HostOptions, SourcePorts};
 use weave_os::random::random_bytes;
 use weave_os::time::unix_time;
 use weave_paths::{EncryptionMode, EncryptionPolicy, Method};
-use weave_peer::Secrets;
 use weave_policy::PodNetwork;
 use weave_proto::PeerName;
 use weave_proto::local::status::{ControlTrust, DataEncryption, EncryptionStatus, Status};
 use weave_proto::peer::ipam::Founding;
 use weave_proto::peer::settings::DEFAULT_DOMAIN;
 use weave_proto::peer::{Features, SUPPORTED_VERSIONS};
-use weave_router::Router;
 use weave_settings::table::DNS_DOMAIN;
 use weave_settings::table::RANGE;
 use weave_settings::{Accelerate, Encrypt, IpallocInit, Settings, Target};
@@ -48,17 +48,17 @@ pub(super) fn encryption_policy(settings: &Settings) -> Result<EncryptionPolicy>
     Ok(EncryptionPolicy { mode, trusted: settings.network.trusted_subnets.concat(), own_subnets })
 }
 
-/// Creates the router from the stored state. `founding` is the initial division of the pod CIDR, if a
+/// Creates the control plane from the stored state. `founding` is the initial division of the pod CIDR, if a
 /// Kubernetes cluster has decided it. `has_tun` is true if the node has the TUN device for encrypted tunnels.
-pub(super) fn router(
+pub(super) fn control_plane(
     settings: &Settings,
     trust: &TrustPlan,
     loaded: Loaded,
     founding: Option<Founding>,
     has_tun: bool,
-) -> Result<Router> {
+) -> Result<ControlPlane> {
     let me = loaded.identity.name();
-    let members = locked::router_config(settings, &loaded);
+    let members = locked::members_config(settings, &loaded);
     let targets = trust.targets.clone();
     let mode = founding.map_or_else(|| first_split_mode(trust), Mode::Decided);
     let founders =
@@ -66,7 +66,7 @@ pub(super) fn router(
     let alone = targets.is_empty();
     let signer = Arc::new(loaded.identity.clone());
 
-    let config = weave_router::Config {
+    let config = weave_control_plane::Config {
         topology: weave_topology::Config {
             name: me,
             key: loaded.identity.key(),
@@ -93,16 +93,17 @@ pub(super) fn router(
         members,
     };
 
-    let mut router = match Router::new(config, u64::from_ne_bytes(random_bytes()), Instant::now()) {
-        // The usual advice includes `weave reset`, which would cut this node's pods off.
-        Err(RestoreError::Range { stored, given }) if settings.kubernetes.kubernetes => bail!(
-            "the mesh keeps its pod CIDR {stored}, but this agent is configured with {given}: {}",
-            RANGE.advice_for_this_node(&stored.to_string())
-        ),
-        result => result?,
-    };
-    router.set_wall_clock(unix_time(), Instant::now());
-    Ok(router
+    let mut control_plane =
+        match ControlPlane::new(config, u64::from_ne_bytes(random_bytes()), Instant::now()) {
+            // The usual advice includes `weave reset`, which would cut this node's pods off.
+            Err(RestoreError::Range { stored, given }) if settings.kubernetes.kubernetes => bail!(
+                "the mesh keeps its pod CIDR {stored}, but this agent is configured with {given}: {}",
+                RANGE.advice_for_this_node(&stored.to_string())
+            ),
+            result => result?,
+        };
+    control_plane.set_wall_clock(unix_time(), Instant::now());
+    Ok(control_plane
         .with_ipv6(settings.network.ipv6_prefix)
         .with_dns_domain(dns_domain(settings))
         .with_names(settings.names))

@@ -18,9 +18,9 @@ use weave_controllers::migration::old_network;
 use weave_controllers::policy_dir::Folder;
 use weave_kernel::tun::open_clone_device;
 use weave_kube::Cluster;
+use weave_links::Secrets;
 use weave_node::net::overlap::{self, RangeChoice};
 use weave_node::net::own::has_device;
-use weave_peer::Secrets;
 use weave_proto::Cidr;
 use weave_proto::names::USUAL;
 use weave_settings::resolve::Resolved;
@@ -81,9 +81,9 @@ impl StartPlan {
         let settings = &plan.start.resolved.settings;
         plan.trust.check_secrets(settings)?;
         check_addresses(settings)?;
-        // Building the router checks the stored state. The TUN device only affects its features.
+        // Building the control plane checks the stored state. The TUN device only affects its features.
         let has_tun = true;
-        derived::router(settings, &plan.trust, loaded, None, has_tun)?;
+        derived::control_plane(settings, &plan.trust, loaded, None, has_tun)?;
         Ok(plan)
     }
 }
@@ -231,7 +231,7 @@ pub(crate) async fn check_successor(own: Invocation) -> Result<()> {
     match trust.secrets(settings) {
         Ok(secrets) => {
             // Computing the fingerprint derives the keys, and leaves them in the cache.
-            weave_peer::list_fingerprint(&secrets.cached_in(settings.paths.run_dir.join(DERIVED_KEYS)))?;
+            weave_links::list_fingerprint(&secrets.cached_in(settings.paths.run_dir.join(DERIVED_KEYS)))?;
         }
         // The start may still have to save the secret. It then derives the keys, or reports the error.
         Err(error) => tracing::debug!(%error, "cannot derive the keys before the start"),

@@ -26,6 +26,7 @@ use weave_api::control::ControlSocket;
 use weave_api::http::{BindError, HttpServer, MapSource};
 use weave_cni_server::Paths;
 use weave_cni_server::attachments::AttachmentFiles;
+use weave_control_plane::{ControlPlane, NodeSnapshot};
 use weave_controllers::attachment::lost_pods;
 use weave_controllers::attachment::standing::Membership;
 use weave_controllers::exits::ExitsHandle;
@@ -42,15 +43,14 @@ use weave_diagnose::weave_net;
 use weave_dns::NameRegistry;
 use weave_event_loop::status_publisher::{StaticStatus, StatusPublisher};
 use weave_event_loop::{Allocations, EventLoop, EventLoopHandle, Inbox, Input, MembersReceiver};
+use weave_links::Secrets;
 use weave_node::net::NodeNetwork;
 use weave_node::policy::PolicyHandle;
-use weave_peer::Secrets;
 use weave_proto::PeerName;
 use weave_proto::local::status::NodeStatus;
 use weave_proto::peer::directory::Directory;
 use weave_proto::peer::exits::ExitListing;
 use weave_reporting::notes::{Notes, ProblemKind};
-use weave_router::{NodeSnapshot, Router};
 use weave_settings::resolve::Resolved;
 use weave_settings::{PathSettings, Settings};
 use weave_state_files::data_dir::expire_damage_warnings;
@@ -83,7 +83,7 @@ const EFFECTS: usize = 256;
 /// several megabytes. If a queue is full, the sender waits.
 const PEER_EVENTS: usize = 32;
 
-/// Capacity of the queue of other nodes' new pods. It holds those that the router accepts within a second.
+/// Capacity of the queue of other nodes' new pods. It holds those that the control plane accepts within a second.
 const POD_ADDRESSES: usize = 1024;
 
 /// What the agent has opened and found out before its tasks start.
@@ -128,18 +128,18 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     let steering = tunnels.opened.as_ref().ok().and_then(|tunnel| tunnel.steering.clone());
 
     let founding = cluster.as_ref().and_then(|cluster| cluster.founding.clone());
-    let mut router = derived::router(settings, &trust, loaded, founding, has_tun)?;
-    for warning in router.warnings() {
+    let mut control_plane = derived::control_plane(settings, &trust, loaded, founding, has_tun)?;
+    for warning in control_plane.warnings() {
         tracing::warn!("{warning}");
     }
 
     let notes = Notes::default();
     published.log_saved_values();
     published.publish(&start.resolved, &notes);
-    identity::prepare_router(&mut router, settings, static_status.tcp_port, &notes);
+    identity::prepare_control_plane(&mut control_plane, settings, static_status.tcp_port, &notes);
 
     let shared = SharedHandles { settings: published.subscribe(), node: prepared.node, notes };
-    let (mut wiring, channels) = Wiring::new(settings, router, &identity, static_status, shared);
+    let (mut wiring, channels) = Wiring::new(settings, control_plane, &identity, static_status, shared);
     wiring.report_obstacles(settings, &trust, tunnel_error.as_deref());
     if let Some(cluster) = &cluster {
         wiring.restore_cluster_state(cluster);
@@ -281,10 +281,10 @@ struct Channels {
 }
 
 impl Wiring {
-    /// Creates all channels, and the event loop around the router.
+    /// Creates all channels, and the event loop around the control plane.
     fn new(
         settings: &Settings,
-        router: Router,
+        control_plane: ControlPlane,
         identity: &Identity,
         static_status: StaticStatus,
         shared: SharedHandles,
@@ -314,9 +314,9 @@ impl Wiring {
         let (new_pods, pod_queue) = mpsc::channel(INPUTS);
         let (announce, announced) = mpsc::channel(POD_ADDRESSES);
         let (effect_sender, effects) = mpsc::channel(EFFECTS);
-        let (hello, hello_reader) = watch::channel(router.topology().hello().clone());
-        let members = watch::Sender::new(router.members().clone());
-        let routes = routes::first_routes(settings, router.members(), &notes);
+        let (hello, hello_reader) = watch::channel(control_plane.topology().hello().clone());
+        let members = watch::Sender::new(control_plane.members().clone());
+        let routes = routes::first_routes(settings, control_plane.members(), &notes);
         let (snapshots, snapshot_reader) = watch::channel(None);
         let (stop, stop_requests) = mpsc::channel(1);
         let (rejoin, rejoin_requests) = mpsc::channel(1);
@@ -325,7 +325,7 @@ impl Wiring {
             Inbox { inputs: input_queue, events: event_queue, reports: report_queue, new_pods: pod_queue };
         let publisher = publisher.with_names(identity::namer(dns_names.clone(), identities.clone()));
         let publisher = publisher.with_last_seen(LastSeen::open(&data_dir, &notes));
-        let event_loop = EventLoop::new(router, inbox, effect_sender, announce, publisher);
+        let event_loop = EventLoop::new(control_plane, inbox, effect_sender, announce, publisher);
 
         let agent = Agent::new(stop_requests, rejoin_requests);
         let wiring = Self {

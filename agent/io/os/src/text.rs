@@ -42,7 +42,7 @@ pub fn read_bytes(source: impl Read, max_mib: usize) -> io::Result<Vec<u8>> {
 }
 
 /// Decodes UTF-8, or UTF-16 with a byte order mark. The mark of UTF-8 stays in the text, because the keys
-/// that are derived from a file of secrets depend on it (`weave_peer::Secrets`). [`trim`] removes it.
+/// that are derived from a file of secrets depend on it (`weave_links::Secrets`). [`trim`] removes it.
 pub fn decode(bytes: Vec<u8>) -> io::Result<String> {
     let text = match Encoding::for_bom(&bytes) {
         Some((encoding, mark_len)) if encoding != UTF_8 => encoding

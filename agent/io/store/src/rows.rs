@@ -4,13 +4,13 @@ use std::path::Path;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use weave_control_plane::{OutsideMachines, SavedTrust, StoreOp};
 use weave_ipam::Restored;
 use weave_paths::SavedPath;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::peer::ipam::{Founding, IpamState};
 use weave_proto::peer::members::PolicyBundle;
 use weave_proto::{PeerName, PeerUid};
-use weave_router::{OutsideMachines, SavedTrust, StoreOp};
 use weave_state_files::identity::{Identity, IdentityError, Machine};
 use weave_topology::{SavedPeer, Target};
 

@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use redb::Database;
+use weave_control_plane::StoreOp;
 use weave_proto::peer::ipam::IpamPhase;
-use weave_router::StoreOp;
 
 use super::table::{self, Changes, Table};
 use super::{StoreError, file, members, migrations, rows};

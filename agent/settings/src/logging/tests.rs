@@ -61,7 +61,7 @@ fn all_messages_of_the_allocator_have_the_module_ipalloc() {
 fn line_breaks_and_control_characters_are_escaped() {
     let text = logged(LogLevel::Info, LogFormat::Text, || {
         let reason = "bad\nERRO: 2026/01/01 forged \"x\" \u{1b}[2J";
-        tracing::warn!(target: "weave_peer", reason, "refused by {}", "a\r\nb");
+        tracing::warn!(target: "weave_links", reason, "refused by {}", "a\r\nb");
     });
     assert_eq!(text.lines().count(), 1, "{text}");
     assert_eq!(

@@ -1,6 +1,6 @@
-//! Merges what the router and the allocator know about the other peers.
+//! Merges what the control plane and the allocator know about the other peers.
 //!
-//! A *method* is the transport that carries packets to a peer. A peer is *listed* if the router's part of the
+//! A *method* is the transport that carries packets to a peer. A peer is *listed* if the control plane's part of the
 //! status has it. A *brief* status, as a large mesh publishes it, lists no peers.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -6,7 +6,7 @@
 #![no_main]
 
 // The crate of this file would bring QUIC, TLS and netlink into the build.
-#[path = "../../../../agent/core/gossip/peer/src/tcp/carrier/framing.rs"]
+#[path = "../../../../agent/core/gossip/links/src/tcp/carrier/framing.rs"]
 mod framing;
 
 use std::io::{self, ErrorKind};

@@ -4,15 +4,15 @@
 use std::time::Duration;
 
 use rand::Rng;
+use weave_control_plane::Output;
 use weave_ipam::{Answer, Request, RequestId};
 use weave_proto::peer::Message;
-use weave_router::Output;
 use weave_simnet::Disturbance;
 use weave_topology::Reason;
 
 use super::{DEAD_LINK_TIMEOUT, Event, NodeIndex, World};
 
-/// A fault that has had an effect on a router.
+/// A fault that has had an effect on a control plane.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[expect(missing_docs, reason = "the names say what has happened")]
 pub enum Fault {
@@ -101,7 +101,7 @@ impl World {
                 agent.waiting.remove(&request);
                 if let Answer::Allocated { allocation, fresh: true } = answer {
                     let free = Request::Free { key: allocation.key, generation: Some(allocation.generation) };
-                    agent.router.handle_request(RequestId(u64::MAX), free, now);
+                    agent.control_plane.handle_request(RequestId(u64::MAX), free, now);
                 }
             }
             output => return Some(output),

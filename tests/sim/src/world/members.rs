@@ -48,14 +48,14 @@ impl Machine {
 impl World {
     /// Returns the member list on which a running agent acts.
     pub fn member_list(&self, at: NodeIndex) -> Option<&MemberList> {
-        self.router(at)?.members().list.as_deref()
+        self.control_plane(at)?.members().list.as_deref()
     }
 
     /// Copies the admin key to a machine.
     pub fn give_admin_key(&mut self, at: NodeIndex) {
         self.machines[at].disk.has_admin_key = true;
         let signer = self.machines[at].members_config().admin;
-        self.drive(at, |router, now| router.set_admin_signer(signer, now));
+        self.drive(at, |control_plane, now| control_plane.set_admin_signer(signer, now));
     }
 
     /// Lets an agent change the list. Returns `None` if it does not run.
@@ -65,7 +65,7 @@ impl World {
         change: Change,
     ) -> Option<Result<ChangeOutcome, ChangeError>> {
         let mut result = None;
-        self.drive(at, |router, now| result = Some(router.change_members(change, now)));
+        self.drive(at, |control_plane, now| result = Some(control_plane.change_members(change, now)));
         result
     }
 
@@ -74,7 +74,7 @@ impl World {
     /// # Panics
     /// Panics if the agent refuses that.
     pub fn lock(&mut self, admin: NodeIndex) {
-        let others = self.nodes().filter(|&node| node != admin && self.router(node).is_some());
+        let others = self.nodes().filter(|&node| node != admin && self.control_plane(node).is_some());
         let peers = others.map(|node| (self.machines[node].key, nickname(node))).collect();
         self.give_admin_key(admin);
         let result = self.change_members(admin, Change::Lock { peers, settings: BTreeMap::new() });
@@ -102,7 +102,7 @@ impl World {
     /// Returns the peers for which an agent has a link, an advertisement, names, keys, a route or a VXLAN source.
     pub fn accepted_peers(&self, at: NodeIndex) -> BTreeSet<PeerName> {
         let Some(agent) = &self.machines[at].agent else { return BTreeSet::new() };
-        let topology = agent.router.topology();
+        let topology = agent.control_plane.topology();
         let mut peers: BTreeSet<_> = topology.links().map(|(peer, _)| peer).collect();
         peers.extend(topology.peers().map(|peer| peer.advertisement.name));
         peers.extend(agent.directory.keys());

@@ -36,7 +36,7 @@ impl World {
             asked.into_iter().for_each(|to| self.send_message(at, to, request.clone()));
             let with_keys: Vec<_> = with_keys.into_iter().map(|to| self.name_of(to)).collect();
             let Some(agent) = &mut self.machines[at].agent else { continue };
-            let linked: Vec<_> = agent.router.topology().links().map(|(peer, _)| peer).collect();
+            let linked: Vec<_> = agent.control_plane.topology().links().map(|(peer, _)| peer).collect();
             // In a large mesh, comparing all transports would take most of the time.
             let peers = (linked.clone(), with_keys.clone());
             if agent.reported.replace(peers.clone()) == Some(peers) {
@@ -50,16 +50,16 @@ impl World {
                 up.extend([(peer, Transport::Direct(Method::Sleeve)), (peer, Transport::Relay)]);
             }
             let before = std::mem::replace(&mut agent.transports, up.clone());
-            self.drive(at, |router, now| {
+            self.drive(at, |control_plane, now| {
                 for &(peer, transport) in up.difference(&before) {
-                    router.handle_transport(
+                    control_plane.handle_transport(
                         TransportEvent::Up { peer, transport, max_packet: MAX_PACKET },
                         now,
                     );
                 }
                 for &(peer, transport) in before.difference(&up) {
                     let reason = "no session with this peer".to_owned();
-                    router.handle_transport(TransportEvent::Down { peer, transport, reason }, now);
+                    control_plane.handle_transport(TransportEvent::Down { peer, transport, reason }, now);
                 }
             });
         }
@@ -77,7 +77,7 @@ impl World {
     /// Makes the pods of one node send packets to those of another.
     pub fn send_packets(&mut self, from: NodeIndex, to: NodeIndex) {
         let peer = self.name_of(to);
-        self.drive(from, |router, now| router.handle_traffic(&[peer], now));
+        self.drive(from, |control_plane, now| control_plane.handle_traffic(&[peer], now));
     }
 
     /// Returns the number of peers whose pods a node has routes to.
@@ -125,7 +125,7 @@ impl World {
     /// Sends a message from one agent to another through the mesh.
     pub fn send_message(&mut self, from: NodeIndex, to: NodeIndex, body: RoutedBody) {
         let to = self.name_of(to);
-        self.drive(from, |router, now| router.send_routed(to, body, now));
+        self.drive(from, |control_plane, now| control_plane.send_routed(to, body, now));
     }
 
     /// Returns the messages that a data plane has received since the last call, with their senders.
@@ -158,7 +158,7 @@ impl World {
             for transport in Method::ALL.map(Transport::Direct).into_iter().chain([Transport::Relay]) {
                 if at != to {
                     let up = TransportEvent::Up { peer, transport, max_packet: MAX_PACKET };
-                    self.drive(at, |router, now| router.handle_transport(up, now));
+                    self.drive(at, |control_plane, now| control_plane.handle_transport(up, now));
                 }
             }
         }
@@ -166,7 +166,8 @@ impl World {
 
     pub(super) fn send_traffic(&mut self) {
         let peers: Vec<_> = self.nodes().map(|to| self.name_of(to)).collect();
-        self.nodes().for_each(|at| self.drive(at, |router, now| router.handle_traffic(&peers, now)));
+        self.nodes()
+            .for_each(|at| self.drive(at, |control_plane, now| control_plane.handle_traffic(&peers, now)));
     }
 
     pub(super) fn probe(&mut self, at: NodeIndex, probe: Probe) {
@@ -206,7 +207,7 @@ impl World {
 
     pub(super) fn on_probe_reply(&mut self, at: NodeIndex, incarnation: u64, reply: ProbeReply) {
         if self.machines[at].disk.starts == incarnation {
-            self.drive(at, |router, now| router.handle_probe_reply(reply, now));
+            self.drive(at, |control_plane, now| control_plane.handle_probe_reply(reply, now));
         }
     }
 

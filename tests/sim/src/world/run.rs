@@ -4,12 +4,12 @@ use std::net::SocketAddr;
 use std::time::Instant;
 
 use rand::Rng;
+use weave_control_plane::{ControlPlane, Output};
 use weave_proto::PeerUid;
 use weave_proto::codec::{Encoder, Framer, Kind, pods_text};
 use weave_proto::peer::{
     AnnouncementSignature, Message, PodAddress, PodAnnouncement, SUPPORTED_VERSIONS, Signer as _,
 };
-use weave_router::{Output, Router};
 use weave_simnet::{Due, Named};
 use weave_topology::{DialId, Direction, LinkId, LinkUp, Reason};
 
@@ -22,16 +22,16 @@ impl World {
         while let Some(due) = self.network.advance(end) {
             match due {
                 Due::Event(event) => self.handle_event(event),
-                Due::Timer(at) => self.drive(at, Router::handle_timeout),
+                Due::Timer(at) => self.drive(at, ControlPlane::handle_timeout),
             }
         }
     }
 
-    /// Passes an event and the machine's time to a router if it runs, and performs its outputs.
-    pub(super) fn drive(&mut self, at: NodeIndex, handle: impl FnOnce(&mut Router, Instant)) {
+    /// Passes an event and the machine's time to a control plane if it runs, and performs its outputs.
+    pub(super) fn drive(&mut self, at: NodeIndex, handle: impl FnOnce(&mut ControlPlane, Instant)) {
         let now = self.clock(at);
         if let Some(agent) = &mut self.machines[at].agent {
-            handle(&mut agent.router, now);
+            handle(&mut agent.control_plane, now);
             self.perform(at);
         }
     }
@@ -46,11 +46,11 @@ impl World {
             Event::ProbeReply { at, incarnation, reply } => self.on_probe_reply(at, incarnation, reply),
             Event::Message { link, to, message } => self.receive(link, to, *message),
             Event::PortTested { link, at, state } => {
-                self.drive(at, |router, now| router.handle_port_test(link, state, now));
+                self.drive(at, |control_plane, now| control_plane.handle_port_test(link, state, now));
             }
             Event::Dead { link, at, reason } => {
                 if self.machines[at].agent.as_mut().and_then(|agent| agent.links.remove(&link)).is_some() {
-                    self.drive(at, |router, now| router.handle_link_down(link, reason, now));
+                    self.drive(at, |control_plane, now| control_plane.handle_link_down(link, reason, now));
                 }
             }
         }
@@ -65,7 +65,9 @@ impl World {
         });
         let reached = other.filter(|&other| self.can_reach(from, other) && self.hello_of(other).is_some());
         let (Some(other), Some(_)) = (reached, self.hello_of(from)) else {
-            self.drive(from, |router, now| router.handle_dial_failed(dial, Reason::from("no answer"), now));
+            self.drive(from, |control_plane, now| {
+                control_plane.handle_dial_failed(dial, Reason::from("no answer"), now)
+            });
             return;
         };
         if !self.links_between(from, other).is_empty() {
@@ -97,7 +99,7 @@ impl World {
             };
             if let Some(agent) = &mut self.machines[me].agent {
                 agent.links.insert(ids[end], link);
-                agent.router.handle_link_up(up, now);
+                agent.control_plane.handle_link_up(up, now);
             }
         }
         self.perform(from);
@@ -111,7 +113,7 @@ impl World {
     fn receive(&mut self, link: u64, to: NodeIndex, message: Message) {
         let end = self.links.get(&link).and_then(|link| link.ends.into_iter().find(|&(node, _)| node == to));
         let Some((_, id)) = end else { return self.count(Fault::MessageOnBrokenLink) };
-        self.drive(to, |router, now| router.handle_message(id, message, now));
+        self.drive(to, |control_plane, now| control_plane.handle_message(id, message, now));
     }
 
     /// Performs the outputs of a peer in order. The peer may crash between any two.
@@ -120,14 +122,14 @@ impl World {
         loop {
             let Some(agent) = &mut self.machines[at].agent else { return };
             if agent.crash_after == Some(0) {
-                if agent.router.poll_output().is_some() {
+                if agent.control_plane.poll_output().is_some() {
                     self.count(Fault::CrashBetweenOutputs);
                 }
                 return self.crash(at);
             }
-            let Some(output) = agent.router.poll_output() else {
+            let Some(output) = agent.control_plane.poll_output() else {
                 let deadline =
-                    agent.router.poll_timeout().map(|(due, _)| due - self.machines[at].clock_ahead);
+                    agent.control_plane.poll_timeout().map(|(due, _)| due - self.machines[at].clock_ahead);
                 crate::invariants::revoked_peers_are_refused(self, at);
                 return self.network.set_timer(at, deadline);
             };
@@ -178,7 +180,7 @@ impl World {
             Output::Listed(peer, None) => drop(agent.directory.remove(&peer)),
             Output::Members(view) => self.machines[at].note_revocations(&view),
             Output::Query { from, id, text } => {
-                agent.router.answer(from, id, Ok(format!("node{at} answers {text}")), now);
+                agent.control_plane.answer(from, id, Ok(format!("node{at} answers {text}")), now);
             }
             Output::QueryAnswered { result, .. } => agent.query_results.push(result),
             Output::Publish(snapshot) => {

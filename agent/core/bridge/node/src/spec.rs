@@ -7,6 +7,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU32;
 use std::sync::Arc;
 
+use weave_exit_routes::forwarding::{Forwarding, Selection};
+use weave_exit_routes::uplink::UplinkRules;
 use weave_kernel::names::Mac;
 pub use weave_nftables::SourcePorts;
 use weave_proto::local::cni::PodPort;
@@ -14,8 +16,6 @@ use weave_proto::local::migration::OldNetwork;
 use weave_proto::names::USUAL;
 use weave_proto::routes::Route;
 use weave_proto::{Cidr, Ipv6Range, Names, PeerName};
-use weave_routes::forwarding::{Forwarding, Selection};
-use weave_routes::uplink::UplinkRules;
 
 /// Everything that determines the node's kernel state. Objects of the agent that do not follow from it are removed.
 #[derive(Debug, Clone, PartialEq, Eq)]

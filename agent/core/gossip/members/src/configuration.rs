@@ -6,11 +6,11 @@
 
 use std::collections::BTreeMap;
 
+use weave_exit_routes::stored::{self, StoredError};
+use weave_exit_routes::{RouteError, RouteList};
 use weave_proto::local::configuration::{Configuration, Edit, RouteEdit};
 use weave_proto::peer::members::MemberList;
 use weave_proto::routes::{Route, SETTING};
-use weave_routes::stored::{self, StoredError};
-use weave_routes::{RouteError, RouteList};
 
 use crate::lists::policy_hash;
 

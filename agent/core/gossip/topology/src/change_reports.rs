@@ -1,4 +1,4 @@
-//! Collects the peers and links that have changed, so that the router gets one report per event.
+//! Collects the peers and links that have changed, so that the control plane gets one report per event.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::mem::take;
@@ -7,7 +7,7 @@ use weave_proto::PeerName;
 
 use crate::Output;
 
-/// The changes that the router has not been told of. Some wait for the next *snapshot*: the computation of
+/// The changes that the control plane has not been told of. Some wait for the next *snapshot*: the computation of
 /// the routes, whose rate is limited ([`crate::mesh_snapshot`]).
 #[derive(Debug, Default)]
 pub(crate) struct ChangeReports {
@@ -25,7 +25,7 @@ impl ChangeReports {
     }
 
     /// Reports a peer's new advertisement with the next snapshot. So a member that sends them all the time
-    /// does not keep the router busy.
+    /// does not keep the control plane busy.
     pub(crate) fn add_advertisement(&mut self, peer: PeerName) {
         self.waiting_for_snapshot.insert(peer);
     }

@@ -1,4 +1,4 @@
-//! The crate's entry point, which the router calls: passes events to the modules, and collects their outputs
+//! The crate's entry point, which the control plane calls: passes events to the modules, and collects their outputs
 //! in one queue.
 //!
 //! A handler first applies its event. Then [`updates`] does what follows from it: it publishes this

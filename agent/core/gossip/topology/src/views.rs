@@ -1,4 +1,4 @@
-//! Answers the router's questions about peers, links, routes and targets.
+//! Answers the control plane's questions about peers, links, routes and targets.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};

@@ -3,7 +3,7 @@
 //! * [`driver`]: opens and closes the sessions with peers, and sends and answers probes.
 //! * [`sleeve`]: the engine. Its threads move packets between the device and the peers.
 //!
-//! This crate does not select paths. The router sends it a forwarding table.
+//! This crate does not select paths. The control plane sends it a forwarding table.
 
 pub mod driver;
 pub mod sleeve;

@@ -32,9 +32,9 @@ mod peer;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
+use weave_control_plane::UnlinkedPeer;
 use weave_proto::peer::MeshHandshake;
 use weave_proto::{PeerKey, PeerName};
-use weave_router::UnlinkedPeer;
 use weave_topology::LinkId;
 
 pub(crate) use self::peer::{Completed, Progress};

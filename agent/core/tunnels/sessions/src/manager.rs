@@ -12,9 +12,9 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use weave_control_plane::UnlinkedPeer;
 use weave_proto::peer::{MeshHandshake, Message, VxlanSource};
 use weave_proto::{PeerKey, PeerName};
-use weave_router::UnlinkedPeer;
 use weave_topology::LinkId;
 
 use crate::environment::{Environment, Tls};

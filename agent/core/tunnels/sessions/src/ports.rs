@@ -1,6 +1,6 @@
 //! Selects the UDP port on which the method `sleeve` sends to a peer (docs/adr/0007).
 //!
-//! The router probes `sleeve` as one path. After a request without a reply, the next one is sent on both
+//! The control plane probes `sleeve` as one path. After a request without a reply, the next one is sent on both
 //! ports. A reply returns on the port of its request, so it proves both directions. The caller reports only
 //! the smallest probes, because large ones may exceed the MTU.
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use tokio::time::error::Elapsed;
 use weave_cni_server::{AddressAllocator as _, AddressError};
+use weave_control_plane::ControlPlane;
 use weave_controllers::attachment::adapters::{AllocatorAdapter, unexpected};
 use weave_controllers::directory::DirectoryAdapter;
 use weave_controllers::flow_log::LogAccess;
@@ -26,7 +27,6 @@ use weave_proto::local::migration::{MigrationStatus, OldNetwork};
 use weave_proto::peer::Query;
 use weave_proto::{Cidr, PeerName};
 use weave_reporting::notes::Notes;
-use weave_router::Router;
 use weave_settings::KubernetesSettings;
 use weave_status::answers::policies::Resolved;
 use weave_status::peers::{admin_name, locked_membership};
@@ -95,7 +95,7 @@ impl Control for ControlAdapter {
             return Ok(None);
         }
         let status = complete_status(&self.status).await;
-        let identities = self.event_loop.read(Router::remote_identities).await?;
+        let identities = self.event_loop.read(ControlPlane::remote_identities).await?;
         liveness::find_replying_address(&status, &identities, peer).await.map_err(|error| {
             internal(format!("cannot check whether its containers still reply: {error}; --force skips that"))
         })

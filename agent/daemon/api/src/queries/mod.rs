@@ -2,10 +2,10 @@
 //! node.
 //!
 //! ```text
-//!   weave … ──unix socket──> control ──> event_loop ──> router ── messages ──> router ──> event_loop ──> this module
+//!   weave … ──unix socket──> control ──> event_loop ── messages ──> event_loop ──> this module
 //! ```
 //!
-//! [`weave_router`] forwards the messages, repeats lost ones and limits how many queries others have here at
+//! [`weave_control_plane`] forwards the messages, repeats lost ones and limits how many queries others have here at
 //! a time. This module runs one task per query and cancels it when nobody waits for the answer any more.
 //!
 //! To add a query:
@@ -25,23 +25,23 @@ use std::sync::{Arc, Mutex};
 
 use serde::Serialize;
 use tokio::sync::{mpsc, watch};
+use weave_control_plane::{QueryId, QueryResult};
 use weave_controllers::exits::ExitsHandle;
 use weave_controllers::flow_log::{FlowLogHandle, LogAccess, shows_connections};
 use weave_controllers::identity::Identities;
 use weave_diagnose::check::Checker;
 use weave_diagnose::trace::Tracer;
 use weave_event_loop::{EventLoopHandle, MembersReceiver, QueryEvent};
+use weave_links::MeshTrust;
 use weave_os::sync::lock;
 use weave_os::task::{self, Task};
 use weave_os::time::unix_time;
-use weave_peer::MeshTrust;
 use weave_proto::PeerName;
 use weave_proto::local::configuration::Author;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::status::{NodeStatus, RouteStatus, Status};
 use weave_proto::peer::Query;
 use weave_proto::peer::query::SignedQuery;
-use weave_router::{QueryId, QueryResult};
 use weave_settings::advice::Deployment;
 use weave_settings::logging;
 use weave_settings::resolve::Resolved;

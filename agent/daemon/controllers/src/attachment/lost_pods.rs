@@ -15,10 +15,10 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use weave_cni_server::attachments::AttachmentFiles;
 use weave_cni_server::running_pods::{former_peer, running_pods};
+use weave_control_plane::StoreOp;
 use weave_event_loop::{EventLoopError, EventLoopHandle};
 use weave_ipam::{Allocation, Request, RequestError};
 use weave_proto::{Cidr, PeerName};
-use weave_router::StoreOp;
 use weave_status::{StatusReceiver, StatusSnapshot};
 use weave_store::{Loaded, Store};
 

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
+use weave_control_plane::NodeSnapshot;
 use weave_diagnose::check::ping::{Pinger, SMALL, TestPacket};
 use weave_dns::Server;
 use weave_os::task::TaskGroup;
 use weave_proto::PeerName;
 use weave_proto::peer::directory::{Directory, ListedPeer};
-use weave_router::NodeSnapshot;
 
 /// The pause between two rounds of pings. Names outlast several rounds without a reply.
 const PING_INTERVAL: Duration = Duration::from_secs(1);

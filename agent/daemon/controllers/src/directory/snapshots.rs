@@ -1,14 +1,14 @@
-//! Passes the parts of the router's snapshots that DNS and multicast need to these tasks.
+//! Passes the parts of the control plane's snapshots that DNS and multicast need to these tasks.
 
 use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::sync::watch;
+use weave_control_plane::{ControlPlane, NodeSnapshot};
 use weave_dns::{Network, NodeNames, node_names};
 use weave_event_loop::EventLoopHandle;
 use weave_node::multicast::{Remote, Remotes};
 use weave_paths::PeerRoute;
-use weave_router::{NodeSnapshot, Router};
 
 /// The pause after each reading of the nodes' names.
 const MIN_NODES_INTERVAL: Duration = Duration::from_millis(500);
@@ -41,7 +41,7 @@ pub async fn follow_node_names(
     mut snapshots: watch::Receiver<Option<NodeSnapshot>>,
     names: watch::Sender<NodeNames>,
 ) {
-    while let Ok(nicknames) = event_loop.read(Router::nicknames_by_address).await {
+    while let Ok(nicknames) = event_loop.read(ControlPlane::nicknames_by_address).await {
         let mut nodes = node_names(&nicknames);
         // The IPv6 address of a node follows from its IPv4 address, and has the same name.
         if let Some(range) = snapshots.borrow().as_ref().and_then(|snapshot| snapshot.ipv6) {

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weave_cni_server::other_networks::{OtherInterface, find_other_interfaces};
+use weave_exit_routes::forwarding::{NextHops, Selection};
+use weave_exit_routes::{RouteList, covers, selects};
 use weave_kernel::names::Mac;
 use weave_kernel::{KernelError, Netlink};
 use weave_node::net::BridgeState;
@@ -11,8 +13,6 @@ use weave_node::net::exits::refused_interfaces;
 use weave_node::spec::RoutesSpec;
 use weave_proto::local::cni::PodPort;
 use weave_proto::routes::Route;
-use weave_routes::forwarding::{NextHops, Selection};
-use weave_routes::{RouteList, covers, selects};
 
 use crate::identity::Identities;
 

@@ -4,9 +4,9 @@ use std::io;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use weave_routes::failover::Choices;
-use weave_routes::sources::SourceHistory;
-use weave_routes::uplink::Remembered;
+use weave_exit_routes::failover::Choices;
+use weave_exit_routes::sources::SourceHistory;
+use weave_exit_routes::uplink::Remembered;
 use weave_state_files::run_dir::{self, EXIT_CHOICES};
 
 /// The exit node of each route. Like the connections that depend on it, it ends at a reboot.

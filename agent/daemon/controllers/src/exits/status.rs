@@ -1,11 +1,11 @@
 //! Describes the routes for the status.
 
+use weave_exit_routes::failover::Probe;
+use weave_exit_routes::forwarding::{NextHop, NextHops};
 use weave_proto::Cidr;
 use weave_proto::local::status::{ActiveByFamily, ExitState, ExitStatus, RouteStatus};
 use weave_proto::routes::{Destination, ExitNode, Route};
 use weave_proto::text::abridged;
-use weave_routes::failover::Probe;
-use weave_routes::forwarding::{NextHop, NextHops};
 
 use super::{ExitController, State};
 

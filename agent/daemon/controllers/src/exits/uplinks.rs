@@ -5,6 +5,8 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep_until};
+use weave_control_plane::NodeSnapshot;
+use weave_exit_routes::uplink::{KnownNetworks, Remembered, Survey, SurveyInputs};
 use weave_kernel::KernelError;
 use weave_node::net::BridgeState;
 use weave_node::net::exits::{RouteLookup, UplinkChange, UplinkWatch, connected_networks, list_networks};
@@ -12,8 +14,6 @@ use weave_proto::addr::{address_at, position};
 use weave_proto::peer::exits::ExitListing;
 use weave_proto::routes::Route;
 use weave_proto::{Cidr, Names};
-use weave_router::NodeSnapshot;
-use weave_routes::uplink::{KnownNetworks, Remembered, Survey, SurveyInputs};
 
 /// The shortest pause after a survey. A program that changes the routing sends several notifications.
 const MIN_PAUSE: Duration = Duration::from_millis(50);

@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
+use weave_control_plane::QueryResult;
 use weave_event_loop::{EventLoopHandle, MembersReceiver, internal};
-use weave_peer::signed_query::{self, AnswerKey};
+use weave_links::signed_query::{self, AnswerKey};
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::peer::Query;
 use weave_proto::peer::members::MemberList;
 use weave_proto::peer::query::SignedQuery;
 use weave_proto::{PeerKey, PeerName};
-use weave_router::QueryResult;
 use weave_settings::table::FLOW_READERS;
 use weave_state_files::identity::Identity;
 
@@ -144,9 +144,9 @@ mod tests {
     use std::sync::Arc;
 
     use tokio::sync::watch;
+    use weave_control_plane::MembersView;
     use weave_proto::peer::members::{Member, MemberList, SeenStamps, Stamp, Stamped};
     use weave_proto::{Nickname, PeerUid};
-    use weave_router::MembersView;
 
     use super::*;
 

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex, watch};
+use weave_control_plane::NodeSnapshot;
 use weave_flow_log::{Baseline, Departure, Loss, Sighting, SightingKey, Verdict};
 use weave_kernel::nftables::{for_each_element_list, list};
 use weave_kernel::{KernelError, Netlink};
@@ -18,7 +19,6 @@ use weave_nftables::{Batch, IpFamily, SetId, TableFamily, kind};
 use weave_node::firewall::elements::{POLICY_TABLE, TABLE};
 use weave_node::policy::PolicyHandle;
 use weave_policy::DomainName;
-use weave_router::NodeSnapshot;
 
 use super::clock::now_ms;
 
@@ -178,7 +178,7 @@ impl CounterReader {
         }
     }
 
-    /// Adds the connections that the counters have gained to the findings. Does nothing until the router has
+    /// Adds the connections that the counters have gained to the findings. Does nothing until the control plane has
     /// published which IP families the node has.
     pub(super) fn read(&mut self) -> Result<(), KernelError> {
         let Some(has_ipv6) = self.snapshots.borrow().as_ref().map(|snapshot| snapshot.ipv6.is_some()) else {

@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use futures_util::stream::{self, Stream, StreamExt};
 use tokio::time::sleep;
+use weave_control_plane::QueryResult;
 use weave_event_loop::EventLoopHandle;
 use weave_flow_log::FlowReport;
 use weave_node::policy::PolicyHandle;
 use weave_proto::PeerName;
 use weave_proto::peer::Query;
 use weave_proto::peer::flows::FlowFilter;
-use weave_router::QueryResult;
 use weave_status::answers::fleet::{self, Fleet, FleetCollector};
 use weave_status::answers::flows::{self, FlowCollector};
 use weave_status::answers::health::{self, NodeHealth};

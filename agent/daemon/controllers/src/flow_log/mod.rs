@@ -26,13 +26,13 @@ use std::time::Instant;
 
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::block_in_place;
+use weave_control_plane::NodeSnapshot;
 use weave_event_loop::EventLoopHandle;
 use weave_flow_log::{Departure, HoldersAnswer, Loss, NodeFlows};
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::status::FlowLogStatus;
 use weave_proto::peer::Query;
 use weave_proto::peer::flows::{FlowFilter, MAX_ADDRESSES};
-use weave_router::NodeSnapshot;
 
 use self::counters::SharedCounters;
 

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use futures_util::stream::{self, StreamExt};
 use tokio::time::sleep;
+use weave_control_plane::NodeSnapshot;
 use weave_event_loop::EventLoopHandle;
 use weave_flow_log::{
     Departure, End, FlowKey, Naming, Observation, Protocol, RemoteHolders, Sighting, SightingKey, Workload,
@@ -21,7 +22,6 @@ use weave_policy::{Compiler, Connection, DomainName, Endpoint, Pod};
 use weave_proto::PeerName;
 use weave_proto::ipv6::to_ipv4;
 use weave_proto::peer::flows::MAX_ADDRESSES;
-use weave_router::NodeSnapshot;
 use weave_status::StatusReceiver;
 use weave_status::peers::host_names;
 use weave_status::routes::{exit_for, route_for};

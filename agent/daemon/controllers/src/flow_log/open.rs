@@ -8,6 +8,7 @@ use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use weave_control_plane::NodeSnapshot;
 use weave_flow_log::{OpenConnections, Origin, Protocol, SightingKey};
 use weave_kernel::Netlink;
 use weave_kernel::conntrack::{self, OpenConnection};
@@ -17,7 +18,6 @@ use weave_nftables::{IpFamily, SetId, TableFamily, octets};
 use weave_node::firewall::elements::TABLE;
 use weave_node::firewall::{FIRST_CLIENT_PORT, FLOW_REQUESTS};
 use weave_proto::ipv6::to_ipv4;
-use weave_router::NodeSnapshot;
 
 use super::clock::{MS_PER_SECOND, now_ms};
 

@@ -7,13 +7,13 @@ use std::time::Duration;
 use futures_util::stream::{self, StreamExt};
 use tokio::time::error::Elapsed;
 use tokio::time::{sleep, timeout};
+use weave_control_plane::NodeSnapshot;
 use weave_event_loop::EventLoopHandle;
 use weave_flow_log::HoldersAnswer;
 use weave_node::net::own;
 use weave_proto::PeerName;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::peer::Query;
-use weave_router::NodeSnapshot;
 
 /// Limits the time for all queries of one round, because an operator's query or a new pod may wait for them.
 pub(super) const ASK_TIMEOUT: Duration = Duration::from_millis(1500);

@@ -9,6 +9,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, mpsc, oneshot, watch};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep, sleep_until};
+use weave_control_plane::NodeSnapshot;
 use weave_event_loop::EventLoopHandle;
 use weave_flow_log::{
     Baseline, FlowLog, Loss, NamespaceTotals, Naming, NodeFlows, OpenConnections, Protocol, Sighting,
@@ -18,7 +19,6 @@ use weave_proto::ipv6::to_ipv4;
 use weave_proto::local::status::FlowLogStatus;
 use weave_proto::peer::flows::FlowFilter;
 use weave_reporting::notes::{Notes, ProblemKind};
-use weave_router::NodeSnapshot;
 use weave_state_files::data_dir::FLOW_LOG;
 
 use super::clock;
@@ -55,7 +55,7 @@ pub(super) struct Query {
 
 /// A round whose readings are done.
 struct Round {
-    /// `None` until the router has published the node's state. Nothing is read then.
+    /// `None` until the control plane has published the node's state. Nothing is read then.
     snapshot: Option<NodeSnapshot>,
     /// The queries that wait for the end of the round.
     queries: Vec<Query>,

@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use anyhow::Result;
 use tokio::sync::watch;
+use weave_control_plane::ControlPlane;
 use weave_event_loop::EventLoopHandle;
 use weave_proto::peer::directory::Listing;
 use weave_proto::peer::labels::NodeLabels;
 use weave_reporting::notes::Notes;
-use weave_router::Router;
 use weave_state_files::data_dir::PEER_LABELS;
 
 /// The minimum interval between two writes of the listings. Containers that start together share one.
@@ -34,7 +34,7 @@ pub async fn keep_listings(
     let mut saved = None;
     loop {
         changes.mark_unchanged();
-        let shared = event_loop.read(Router::label_listings).await?;
+        let shared = event_loop.read(ControlPlane::label_listings).await?;
         if saved.as_ref() == Some(&shared) {
             changes.changed().await?;
             continue;

@@ -10,6 +10,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 use weave_cni_server::attachments::AttachmentFiles;
 use weave_cni_server::descriptions::{AttachedContainer, Runtime};
+use weave_control_plane::{ControlPlane, NodeSnapshot};
 use weave_dns::NameRegistry;
 use weave_event_loop::{Allocations, EventLoopHandle};
 use weave_policy::ipv4;
@@ -20,7 +21,6 @@ use weave_proto::peer::labels::{
     ContainerLabels, LabelledContainer, MAX_CONTAINERS, MAX_EXTRA_ADDRESSES, NodeLabels,
 };
 use weave_reporting::notes::{Notes, ProblemKind};
-use weave_router::{NodeSnapshot, Router};
 
 use super::registry::Identities;
 use super::rules::{LocalContainer, Unidentified, merged_projects_warning};
@@ -44,7 +44,7 @@ struct LocalState {
     container_ids: BTreeMap<AttachmentKey, String>,
     /// When the first container that is pending stops being so.
     next_deadline: Option<Instant>,
-    /// The listing that the router has, without its containers. `None` before the first update.
+    /// The listing that the control plane has, without its containers. `None` before the first update.
     listed: Option<NodeLabels>,
 }
 
@@ -114,7 +114,7 @@ impl IdentityTracker {
         }
     }
 
-    /// Derives the identities of the `outdated` containers, and publishes them to the router and to the agent.
+    /// Derives the identities of the `outdated` containers, and publishes them to the control plane and to the agent.
     async fn update_local(
         &self,
         mut outdated: BTreeSet<AttachmentKey>,
@@ -251,7 +251,7 @@ impl IdentityTracker {
             return Ok(None);
         }
         self.label_changes.mark_unchanged();
-        let mut table = self.event_loop.read(Router::remote_identities).await?;
+        let mut table = self.event_loop.read(ControlPlane::remote_identities).await?;
         table.ipv6 = self.snapshots.borrow().as_ref().and_then(|snapshot| snapshot.ipv6);
         Ok(Some(table))
     }

@@ -7,8 +7,8 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, bail};
 use tokio::sync::watch;
+use weave_links::{InvitationKeys, JoinToken, Secrets};
 use weave_node::net::own;
-use weave_peer::{InvitationKeys, JoinToken, Secrets};
 use weave_proto::Names;
 use weave_proto::local::status::{ConnectionState, ConnectionStatus, Obstacle, Status};
 use weave_settings::resolve::Resolved;

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use weave_peer::MeshTrust;
+use weave_links::MeshTrust;
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_state_files::data_dir::{self, DataFile};
 

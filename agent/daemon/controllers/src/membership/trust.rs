@@ -29,7 +29,7 @@ mod token;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Result, bail, ensure};
-use weave_peer::{JoinToken, Secrets};
+use weave_links::{JoinToken, Secrets};
 use weave_proto::peer::UniverseId;
 use weave_settings::{IpallocInit, Settings, Target};
 use weave_state_files::data_dir::{DataFile, OUTSIDE, SECRET};
@@ -173,7 +173,7 @@ impl TrustPlan {
                 // A stored list of targets, even an empty one, tells the next start that the secret belongs
                 // to this store.
                 store.commit(vec![StoreOp::Targets(Vec::new())])?;
-                let secret = weave_peer::random_secret();
+                let secret = weave_links::random_secret();
                 secret_copy::write(&SECRET.at(&settings.paths.data_dir), &secret)?;
             }
             Action::UseConfigured | Action::ConnectToGiven | Action::Resume => {}

@@ -8,11 +8,11 @@ use std::time::Duration;
 
 use anyhow::Result;
 use tokio::sync::watch;
+use weave_control_plane::ControlPlane;
 use weave_event_loop::EventLoopHandle;
 use weave_proto::Nickname;
 use weave_proto::text::abridged;
 use weave_reporting::notes::Notes;
-use weave_router::Router;
 use weave_settings::resolve::{MESH_POLICIES, Resolved};
 use weave_settings::table::{Comparison, POLICY_DIR, Setting, TABLE};
 use weave_status::StatusReceiver;
@@ -73,12 +73,12 @@ impl LastCheck {
     }
 }
 
-fn compare(router: &Router) -> Vec<Difference> {
+fn compare(control_plane: &ControlPlane) -> Vec<Difference> {
     let mut differences = Vec::new();
     for setting in TABLE {
         let Some(comparison) = setting.comparison else { continue };
-        let own = router.own_setting(comparison.advertised);
-        let peers = router.peers_with_other(comparison.advertised);
+        let own = control_plane.own_setting(comparison.advertised);
+        let peers = control_plane.peers_with_other(comparison.advertised);
         differences.push(Difference { setting, comparison, own, peers });
     }
     differences

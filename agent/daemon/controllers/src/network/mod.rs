@@ -1,4 +1,4 @@
-//! Keeps the node's network in the state that the router and the operator want.
+//! Keeps the node's network in the state that the control plane and the operator want.
 
 pub mod diverted_port;
 pub mod exposure;

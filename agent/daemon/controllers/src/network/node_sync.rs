@@ -1,6 +1,6 @@
-//! Turns the router's snapshots into the desired state of the node's network, and reports the node's status.
+//! Turns the control plane's snapshots into the desired state of the node's network, and reports the node's status.
 //!
-//! A *snapshot* is what the router knows about this node's addresses, its pods, and the paths to peers. This
+//! A *snapshot* is what the control plane knows about this node's addresses, its pods, and the paths to peers. This
 //! task adds the operator's settings and the MTU. The result is the *spec*. The *reconciler* (`NodeNetwork`)
 //! changes the kernel until it matches the spec. Its *health* says whether it does, and what is wrong.
 //!
@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use tokio::sync::{mpsc, watch};
 use weave_cni_server::attachments::AttachmentFiles;
+use weave_control_plane::NodeSnapshot;
 use weave_event_loop::{Allocations, Input};
 use weave_flow_cache::FlowCache;
 use weave_kernel::names::Mac;
@@ -28,7 +29,6 @@ use weave_paths::ForwardingTable;
 use weave_proto::PeerName;
 use weave_proto::local::status::NodeStatus;
 use weave_reporting::notes::Notes;
-use weave_router::NodeSnapshot;
 use weave_settings::Settings;
 use weave_store::Presence;
 

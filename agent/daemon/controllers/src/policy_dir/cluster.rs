@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use weave_control_plane::NodeSnapshot;
 use weave_node::policy::ContainerNames;
 use weave_policy::{ClusterState, Node, ObjectName, Pod};
 use weave_proto::peer::labels::LabelledContainer;
 use weave_proto::{Cidr, Ipv6Range, PeerName};
-use weave_router::NodeSnapshot;
 
 use super::content::FolderPolicies;
 use super::node_names::HostNames;
@@ -63,7 +63,7 @@ pub(super) struct Objects {
 }
 
 impl Objects {
-    /// Returns the objects of the folder. `snapshot` is `None` until the router has published one.
+    /// Returns the objects of the folder. `snapshot` is `None` until the control plane has published one.
     pub(super) fn new(folder: FolderPolicies, me: PeerName, snapshot: Option<&NodeSnapshot>) -> Self {
         let FolderPolicies { policies, namespaces } = folder;
         let container_ranges = Some(BTreeSet::new());

@@ -43,6 +43,7 @@ use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use tokio::task::block_in_place;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
+use weave_control_plane::{ControlPlane, NodeSnapshot};
 use weave_dns::ServiceRegistry;
 use weave_event_loop::{EventLoopHandle, MembersReceiver};
 use weave_node::policy::{PacketHold, PolicyHandle, RemovedContainers};
@@ -52,7 +53,6 @@ use weave_proto::identity::IdentityTable;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::{Nickname, PeerName};
 use weave_reporting::notes::{Notes, ProblemKind};
-use weave_router::{NodeSnapshot, Router};
 use weave_state_files::data_dir::DataFile;
 
 use self::cluster::{Nodes, Objects};
@@ -68,7 +68,7 @@ use crate::exits::ExitsHandle;
 use crate::identity::{Identities, LocalContainers, UpdateRequests, resolvers};
 
 /// How long the first packets of a container wait for its labels to reach the policies of other nodes. The
-/// router sends this node's listing at most every 100 ms.
+/// control plane sends this node's listing at most every 100 ms.
 const GOSSIP_DELAY: Duration = Duration::from_millis(120);
 
 /// The task that keeps the engine's objects up to date.
@@ -95,7 +95,7 @@ pub struct PolicyDir<A, P> {
     pub notes: Notes,
 }
 
-/// What the router knows about the other nodes, at one moment. With separate readings, the containers of a
+/// What the control plane knows about the other nodes, at one moment. With separate readings, the containers of a
 /// new peer could count as ones without labels.
 struct MeshSnapshot {
     /// The peers that list their containers, each with its extra addresses.
@@ -106,12 +106,12 @@ struct MeshSnapshot {
 }
 
 impl MeshSnapshot {
-    fn read(router: &Router) -> Self {
+    fn read(control_plane: &ControlPlane) -> Self {
         Self {
-            peers: router.labelling_peers(),
-            identities: router.remote_identities(),
-            older_peers: router.peers_without_networks(),
-            host_names: node_names::read(router).into(),
+            peers: control_plane.labelling_peers(),
+            identities: control_plane.remote_identities(),
+            older_peers: control_plane.peers_without_networks(),
+            host_names: node_names::read(control_plane).into(),
         }
     }
 }
@@ -295,7 +295,7 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
         }
     }
 
-    /// Returns what the router knows. That is `last`, unless the router has announced a change since.
+    /// Returns what the control plane knows. That is `last`, unless the control plane has announced a change since.
     async fn read_mesh(&mut self, last: Option<MeshSnapshot>) -> Result<MeshSnapshot> {
         let has_changed = self.snapshots.has_changed()?
             || self.members.has_changed()?
@@ -310,7 +310,7 @@ impl<A: AddressAllocator, P: PortManager> PolicyDir<A, P> {
     }
 
     /// Returns what the engine must get next, and informs DNS and the status. `None` while networks must be separated, and
-    /// the router has published no snapshot.
+    /// the control plane has published no snapshot.
     fn next_update(
         &self,
         state: &mut EngineState,

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use weave_control_plane::NodeSnapshot;
 use weave_policy::{Action, ClusterState, Direction, IpBlock, Labels, Peer, Rule, Separation};
 use weave_proto::identity::{COMPOSE_SERVICE, IdentityTable};
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::networks::{Membership, Network, network_labels};
 use weave_proto::text::abridged;
 use weave_proto::{Cidr, Nickname, PeerName};
-use weave_router::NodeSnapshot;
 
 use super::summary::first_of;
 use crate::identity::{LocalContainer, LocalContainers};

@@ -1,8 +1,8 @@
 //! Reads the nodes of the mesh and their host names.
 
+use weave_control_plane::ControlPlane;
 use weave_policy::NodeNaming;
 use weave_proto::PeerName;
-use weave_router::Router;
 
 #[derive(PartialEq, Eq)]
 pub(super) struct HostNames {
@@ -10,14 +10,14 @@ pub(super) struct HostNames {
     pub(super) naming: NodeNaming,
 }
 
-pub(super) fn read(router: &Router) -> HostNames {
-    if let Some(list) = &router.members().list
+pub(super) fn read(control_plane: &ControlPlane) -> HostNames {
+    if let Some(list) = &control_plane.members().list
         && list.locked.value
     {
         let nicknames =
             list.members.iter().map(|member| (member.name, member.nickname.to_string())).collect();
         return HostNames { nicknames, naming: NodeNaming::Bound };
     }
-    let nicknames = router.nicknames().map(|(peer, name)| (peer, name.to_string())).collect();
+    let nicknames = control_plane.nicknames().map(|(peer, name)| (peer, name.to_string())).collect();
     HostNames { nicknames, naming: NodeNaming::Advertised }
 }

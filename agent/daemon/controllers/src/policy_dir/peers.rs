@@ -9,12 +9,12 @@ use std::time::Duration;
 use anyhow::Result;
 use tokio::sync::watch;
 use tokio::time::sleep;
+use weave_control_plane::ControlPlane;
 use weave_event_loop::EventLoopHandle;
 use weave_node::net::NodeNetwork;
 use weave_proto::text::abridged;
 use weave_proto::{Nickname, PeerName};
 use weave_reporting::notes::{Notes, ProblemKind};
-use weave_router::Router;
 use weave_settings::Settings;
 use weave_settings::resolve::Resolved;
 use weave_settings::table::POLICY_DIR;
@@ -53,7 +53,9 @@ impl PeerPolicies {
             let has_address =
                 bridge.borrow_and_update().as_ref().is_some_and(|state| state.address.is_some());
             self.label_changes.mark_unchanged();
-            let read = |router: &Router| (router.peers_with_policies(), router.awaited_labels());
+            let read = |control_plane: &ControlPlane| {
+                (control_plane.peers_with_policies(), control_plane.awaited_labels())
+            };
             let (peers, awaited) = self.event_loop.read(read).await?;
 
             let enforcing = peers.into_iter().filter(|(_, hash)| *hash != empty_hash).map(|(peer, _)| peer);

@@ -6,9 +6,9 @@
 use std::path::Path;
 
 use tokio::sync::watch;
+use weave_exit_routes::{RouteList, stored};
 use weave_proto::peer::members::MemberList;
 use weave_reporting::notes::{Notes, ProblemKind};
-use weave_routes::{RouteList, stored};
 use weave_state_files::data_dir::{DataFile, ROUTES, json};
 
 const WAITING: &str = "waiting for the routes through other nodes";

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 
 use tokio::sync::{mpsc, oneshot};
 use weave_ipam::{Answer, Request, RequestError};
+use weave_links::send_queue::SendQueue;
 use weave_os::task::TaskGroup;
-use weave_peer::send_queue::SendQueue;
 use weave_proto::peer::{MembersMessage, Message};
 use weave_reporting::notes::ProblemKind;
 use weave_topology::LinkId;

@@ -1,4 +1,4 @@
-//! Builds the status from the state of the router, the node's network and the data plane.
+//! Builds the status from the state of the control plane, the node's network and the data plane.
 //!
 //! There are three levels of detail, each more costly than the one before: this node alone
 //! ([`Collector::collect_local`]), with its connections ([`Collector::collect_brief`]), and with all peers of
@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::watch;
+use weave_control_plane::ControlPlane;
 use weave_dataplane::driver::DataplaneStats;
 use weave_members::MembersView;
 use weave_os::time::unix_time;
@@ -16,7 +17,6 @@ use weave_proto::local::status::{
     AbsentPeer, EncryptionStatus, IpamStatus, MethodStatus, NodeStatus, ReceivedTraffic, RouterStatus, Status,
 };
 use weave_proto::{Names, PeerName};
-use weave_router::Router;
 use weave_status::last_seen::LastSeen;
 use weave_status::membership;
 use weave_status::traffic::TrafficTotal;
@@ -39,7 +39,7 @@ pub struct StaticStatus {
     pub warnings: Vec<String>,
 }
 
-/// The sources of the status other than the router, and the values that carry over between updates.
+/// The sources of the status other than the control plane, and the values that carry over between updates.
 pub(super) struct Collector {
     /// The first status. Each update takes the peer's name, the version, the start time and the member list
     /// from it.
@@ -104,12 +104,12 @@ impl Collector {
         self.base.membership = membership::status(view).map(Arc::new);
     }
 
-    /// Returns the status without the router's part and the problems. Marks the node's state as seen.
-    pub(super) fn collect_local(&mut self, router: &Router, now: Instant) -> Status {
+    /// Returns the status without the control plane's part and the problems. Marks the node's state as seen.
+    pub(super) fn collect_local(&mut self, control_plane: &ControlPlane, now: Instant) -> Status {
         let mut node = self.node.borrow_and_update().clone();
-        node.pods = count_pods(router);
+        node.pods = count_pods(control_plane);
 
-        let mut ipam = router.ipam_status(now);
+        let mut ipam = control_plane.ipam_status(now);
         for share in &mut ipam.shares {
             share.node_deleted = !share.reachable && self.deleted_nodes.contains(&share.peer);
         }
@@ -120,39 +120,39 @@ impl Collector {
 
     /// Returns the status without the peers, the targets and the problems. Updates the times at which the
     /// owners of addresses were last seen.
-    pub(super) fn collect_brief(&mut self, router: &Router, now: Instant) -> Status {
-        let router_status = self.router_status(router, now);
-        let mut status = self.collect_local(router, now);
+    pub(super) fn collect_brief(&mut self, control_plane: &ControlPlane, now: Instant) -> Status {
+        let router_status = self.router_status(control_plane, now);
+        let mut status = self.collect_local(control_plane, now);
         status.router = router_status;
         if let Some(ipam) = &status.ipam {
             self.last_seen.update(&ipam.shares, unix_time());
-            status.router.absent_peers = self.absent_peers(router, ipam);
+            status.router.absent_peers = self.absent_peers(control_plane, ipam);
         }
         status
     }
 
     /// Adds the targets and the peers, without their links, to a brief status.
-    pub(super) fn add_peers(&mut self, status: &mut Status, router: &Router, now: Instant) {
-        status.router.targets = router.targets();
-        status.router.peers = router.peers(status.node.mtu, now);
+    pub(super) fn add_peers(&mut self, status: &mut Status, control_plane: &ControlPlane, now: Instant) {
+        status.router.targets = control_plane.targets();
+        status.router.peers = control_plane.peers(status.node.mtu, now);
         for peer in &mut status.router.peers {
             self.add_session(peer.name, peer.method.as_mut());
         }
     }
 
     /// Reads the next portion of the mesh's links, and gives each peer in the status its list.
-    pub(super) fn add_links(&mut self, status: &mut Status, router: &Router) {
-        self.links.update(&mut status.router.peers, |peer| router.topology().links_of(peer));
+    pub(super) fn add_links(&mut self, status: &mut Status, control_plane: &ControlPlane) {
+        self.links.update(&mut status.router.peers, |peer| control_plane.topology().links_of(peer));
     }
 
     /// Like [`Self::add_links`], for a status that no further update follows.
-    pub(super) fn catch_up_links(&mut self, status: &mut Status, router: &Router) {
-        self.links.catch_up(&mut status.router.peers, |peer| router.topology().links_of(peer));
+    pub(super) fn catch_up_links(&mut self, status: &mut Status, control_plane: &ControlPlane) {
+        self.links.catch_up(&mut status.router.peers, |peer| control_plane.topology().links_of(peer));
     }
 
-    /// Returns the router's status without peers and targets.
-    fn router_status(&self, router: &Router, now: Instant) -> RouterStatus {
-        let mut connections = router.connections(self.node.borrow().mtu, now);
+    /// Returns the control plane's status without peers and targets.
+    fn router_status(&self, control_plane: &ControlPlane, now: Instant) -> RouterStatus {
+        let mut connections = control_plane.connections(self.node.borrow().mtu, now);
         for connection in &mut connections {
             if let Some(peer) = connection.peer {
                 self.add_session(peer, connection.method.as_mut());
@@ -162,25 +162,25 @@ impl Collector {
         RouterStatus {
             port: self.fixed.port,
             tcp_port: self.fixed.tcp_port,
-            nat: router.nat(),
+            nat: control_plane.nat(),
             discovery: self.fixed.discovery,
             conn_limit: self.fixed.conn_limit,
             encryption: self.fixed.encryption,
-            plaintext_peers: router.plaintext_peers(),
+            plaintext_peers: control_plane.plaintext_peers(),
             targets: Vec::new(),
             peers: Vec::new(),
             absent_peers: Vec::new(),
-            terminations: router.terminations(),
-            refused: router.refused(),
+            terminations: control_plane.terminations(),
+            refused: control_plane.refused(),
             connections,
         }
     }
 
     /// Returns the unreachable owners of addresses.
-    fn absent_peers(&self, router: &Router, ipam: &IpamStatus) -> Vec<AbsentPeer> {
+    fn absent_peers(&self, control_plane: &ControlPlane, ipam: &IpamStatus) -> Vec<AbsentPeer> {
         let mut absent = Vec::new();
         for share in ipam.shares.iter().filter(|share| !share.reachable) {
-            let saved = router.topology().known_peer(share.peer);
+            let saved = control_plane.topology().known_peer(share.peer);
             absent.push(AbsentPeer {
                 name: share.peer,
                 overlay: saved.and_then(|peer| peer.overlay),
@@ -212,8 +212,8 @@ impl Collector {
 }
 
 /// Returns the number of containers that are attached to this node. A container can have several addresses.
-fn count_pods(router: &Router) -> u64 {
-    let attached = router.ipam().allocations().filter(|allocation| allocation.port.is_some());
+fn count_pods(control_plane: &ControlPlane) -> u64 {
+    let attached = control_plane.ipam().allocations().filter(|allocation| allocation.port.is_some());
     let containers: BTreeSet<_> = attached.map(|allocation| &allocation.key.container).collect();
     containers.len() as u64
 }

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use weave_control_plane::ControlPlane;
 use weave_reporting::notes::ProblemKind;
-use weave_router::Router;
 use weave_status::problems::Problem;
 use weave_status::{encryption, membership};
 
@@ -27,15 +27,15 @@ pub(super) fn by_tasks(notes: &BTreeMap<ProblemKind, String>) -> Vec<Problem> {
 }
 
 /// Returns the problems with other peers: missing encryption, and conflicts in the mesh.
-pub(super) fn by_router(router: &Router) -> Vec<Problem> {
+pub(super) fn by_control_plane(control_plane: &ControlPlane) -> Vec<Problem> {
     let mut problems = Vec::new();
-    let is_locked = membership::is_locked(router.members());
-    if let Some(peers) = router.plaintext_peers()
+    let is_locked = membership::is_locked(control_plane.members());
+    if let Some(peers) = control_plane.plaintext_peers()
         && let Some(text) = encryption::warning(&peers, is_locked)
     {
         problems.push(Problem::new(ProblemKind::PlaintextPeers, text));
     }
-    for text in router.warnings() {
+    for text in control_plane.warnings() {
         problems.push(Problem::new(ProblemKind::MeshConflict, text));
     }
     problems

@@ -17,7 +17,7 @@ use rustix::net::sockopt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tower::{BoxError, ServiceExt as _};
-use weave_peer::ProxySettings;
+use weave_links::ProxySettings;
 use weave_topology::Target;
 
 use super::error::with_sources;

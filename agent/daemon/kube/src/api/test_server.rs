@@ -10,9 +10,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 use weave_lab::wait::deadline;
+use weave_links::ProxySettings;
 use weave_os::sync::lock;
 use weave_os::task::{self, Task};
-use weave_peer::ProxySettings;
 
 /// Time between two checks for a watch.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -13,7 +13,7 @@ use kube::{Client, Config};
 use serde_json::json;
 use tokio::time::sleep;
 use tower::{BoxError, ServiceBuilder, service_fn};
-use weave_peer::ProxySettings;
+use weave_links::ProxySettings;
 
 use super::backoff::random_delay;
 use super::dialer;

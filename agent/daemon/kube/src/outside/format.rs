@@ -7,9 +7,9 @@ use k8s_openapi::ByteString;
 use k8s_openapi::api::core::v1::ConfigMap;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
+use weave_control_plane::Roster;
 use weave_proto::codec;
 use weave_proto::peer::{Message, WireVersion};
-use weave_router::Roster;
 
 /// The keys in the ConfigMap. The ring is binary: a frame of the kind `ipam` in [`RING_VERSION`].
 const ADDRESSES: &str = "addresses";

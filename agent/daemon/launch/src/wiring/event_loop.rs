@@ -6,14 +6,14 @@ use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use tokio::sync::{mpsc, watch};
 use weave_api::queries::{Responder, TracedDestination};
+use weave_control_plane::NodeSnapshot;
 use weave_dataplane::driver::DriverCommand;
 use weave_diagnose::check::{AskPeer, Checker};
 use weave_diagnose::trace::Tracer;
 use weave_event_loop::{Batch, EventLoop, Executor, run_executor};
+use weave_links::{MeshTrust, PeerNet};
 use weave_members::MembersView;
-use weave_peer::{MeshTrust, PeerNet};
 use weave_proto::peer::Hello;
-use weave_router::NodeSnapshot;
 use weave_store::Store;
 
 use super::tasks::EarlyEnd;
@@ -45,7 +45,7 @@ impl Wiring {
     ) {
         self.spawn_endless("the event loop", EarlyEnd::ExecutorGone, core.event_loop.run());
 
-        // The router limits the number of queries.
+        // The control plane limits the number of queries.
         let (queries, asked) = mpsc::unbounded_channel();
         let responder = self.responder(peers.mesh_trust(), traffic);
         self.spawn_endless("the answers to other peers", EarlyEnd::ExecutorGone, responder.run(asked));

@@ -7,6 +7,7 @@ use anyhow::{Context as _, Result};
 use tokio::sync::{Notify, watch};
 use weave_api::docker::DockerPlugin;
 use weave_cni_server::Cni;
+use weave_control_plane::ControlPlane;
 use weave_controllers::attachment::adapters::{AllocatorAdapter, NodeAdapter};
 use weave_controllers::identity::docker::{DockerNetworks, DockerWatch};
 use weave_controllers::identity::podman::PodmanWatch;
@@ -17,7 +18,6 @@ use weave_dns::{NameRegistry, ServiceRegistry};
 use weave_proto::local::status::AllocationStatus;
 use weave_proto::peer::labels::NodeLabels;
 use weave_reporting::notes::Notes;
-use weave_router::Router;
 use weave_settings::Settings;
 use weave_state_files::data_dir::{PEER_LABELS, json};
 use weave_status::AllocationNamer;
@@ -25,15 +25,20 @@ use weave_status::AllocationNamer;
 use super::Wiring;
 use super::tasks::EarlyEnd;
 
-/// Gives the router its first labels. In Kubernetes, a node publishes only its TCP port in them. Elsewhere,
+/// Gives the control plane its first labels. In Kubernetes, a node publishes only its TCP port in them. Elsewhere,
 /// the labels of other nodes' containers are restored from the last run.
-pub(super) fn prepare_router(router: &mut Router, settings: &Settings, tcp_port: Option<u16>, notes: &Notes) {
+pub(super) fn prepare_control_plane(
+    control_plane: &mut ControlPlane,
+    settings: &Settings,
+    tcp_port: Option<u16>,
+    notes: &Notes,
+) {
     if settings.kubernetes.kubernetes {
-        router.set_labels(NodeLabels { tcp_port, ..NodeLabels::default() }, Instant::now());
+        control_plane.set_labels(NodeLabels { tcp_port, ..NodeLabels::default() }, Instant::now());
     } else {
         // An unreadable file is reported in the status, and the peers send their labels again.
         let file = PEER_LABELS.at(&settings.paths.data_dir).reporting_to(notes);
-        router.restore_labels(file.load(json::<Vec<_>>).unwrap_or_default(), Instant::now());
+        control_plane.restore_labels(file.load(json::<Vec<_>>).unwrap_or_default(), Instant::now());
     }
 }
 

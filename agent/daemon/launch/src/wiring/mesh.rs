@@ -12,9 +12,9 @@ use weave_dataplane::driver::{
 };
 use weave_dataplane::sleeve;
 use weave_event_loop::{Input, MembersReceiver};
+use weave_links::{DataConfig, DataConnectionEvent, MeshTrust, PeerEvent, PeerNet, Secrets};
 use weave_members::MembersView;
 use weave_paths::Method;
-use weave_peer::{DataConfig, DataConnectionEvent, MeshTrust, PeerEvent, PeerNet, Secrets};
 use weave_proto::peer::{Hello, RefusalCode};
 use weave_proto::{PeerKey, PeerName};
 use weave_settings::TunnelSettings;
@@ -33,7 +33,7 @@ pub(super) struct Credentials {
 }
 
 /// The channels that connect links and tunnels to the event loop and to its executor, which carries out the
-/// router's outputs.
+/// control plane's outputs.
 pub(super) struct MeshChannels {
     /// What this peer sends first on each new link.
     pub(super) hello: watch::Receiver<Hello>,
@@ -153,7 +153,7 @@ async fn bind(
 ) -> Result<PeerNet> {
     let mut addresses = addresses.iter().copied().peekable();
     while let Some(listen) = addresses.next() {
-        let settings = weave_peer::Settings { listen, data: quic_config.cloned() };
+        let settings = weave_links::Settings { listen, data: quic_config.cloned() };
         match PeerNet::bind(settings, identity.clone(), secrets.clone(), hello.clone(), link_events.clone())
             .await
         {
@@ -231,7 +231,7 @@ async fn distribute_events(
         if !is_queued {
             break;
         }
-        // The driver comes second, because the router must know a link before the driver sends on it.
+        // The driver comes second, because the control plane must know a link before the driver sends on it.
         if let Some(command) = command
             && commands.send(command).is_err()
         {

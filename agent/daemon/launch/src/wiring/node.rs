@@ -78,7 +78,7 @@ impl Wiring {
         self.spawn_endless("processor watch", EarlyEnd::Unexpected, processor_watch);
     }
 
-    /// Starts the flow cache, the watches of resources, and the task that applies the router's snapshots to
+    /// Starts the flow cache, the watches of resources, and the task that applies the control plane's snapshots to
     /// the node's network.
     ///
     /// # Errors

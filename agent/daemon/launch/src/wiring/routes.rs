@@ -1,9 +1,9 @@
 //! Finds the routes with which the agent starts.
 
 use weave_controllers::routes::RouteFeed;
+use weave_exit_routes::RouteList;
 use weave_members::MembersView;
 use weave_reporting::notes::Notes;
-use weave_routes::RouteList;
 use weave_settings::Settings;
 
 /// Returns the feed with the routes of the stored member list, so that they apply before any peer answers. In

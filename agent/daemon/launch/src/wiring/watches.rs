@@ -20,7 +20,7 @@ impl Wiring {
         self.spawn("the comparison of settings", task);
     }
 
-    /// Starts the task that reports the node's subnets to the router.
+    /// Starts the task that reports the node's subnets to the control plane.
     pub(super) fn watch_own_subnets(&mut self, settings: &Settings) {
         let task = own_subnets::watch(settings.names, self.event_loop.clone());
         self.spawn("the watch of the node's subnets", task);

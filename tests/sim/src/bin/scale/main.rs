@@ -52,9 +52,7 @@ fn main() -> ExitCode {
     let size = |text: &str| text.parse().ok().filter(|peers| (2..=MAX_PEERS).contains(peers));
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["largest"] => simulate::largest_mesh(),
-        ["routers", peers] if size(peers).is_some() => {
-            size(peers).into_iter().for_each(simulate::whole_routers)
-        }
+        ["routers", peers] if size(peers).is_some() => size(peers).into_iter().for_each(simulate::whole_mesh),
         ["sites", peers] if size(peers).is_some() => size(peers).into_iter().for_each(simulate::sites),
         ["report", file, plots] => match report::report(Path::new(file), Path::new(plots)) {
             Ok(is_met) => return ExitCode::from(u8::from(!is_met)),

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use weave_proto::peer::MAX_PEERS;
 use weave_sim::gossip_mesh::GossipMesh;
 use weave_sim::large_mesh::default_setup;
-use weave_sim::lone_router::LoneRouter;
+use weave_sim::lone_peer::LonePeer;
 use weave_sim::{World, invariants};
 
 use crate::{Figures, Row};
@@ -26,14 +26,13 @@ fn seconds(time: Option<Duration>) -> Option<f64> {
     time.as_ref().map(Duration::as_secs_f64)
 }
 
-/// Measures the parts of a mesh whose routers do not fit into one machine: one whole router, and the gossip of all.
+/// Measures the parts of a mesh whose control planes do not fit into one machine: one whole control plane, and the gossip of all.
 pub(crate) fn largest_mesh() {
     // Memory is measured as the growth of the process, so nothing is freed before.
-    let (smaller, (mut lone, status)) =
-        (measure_router(1000, 15.0, 2.0), measure_router(MAX_PEERS, 80.0, 10.0));
+    let (smaller, (mut lone, status)) = (measure_peer(1000, 15.0, 2.0), measure_peer(MAX_PEERS, 80.0, 10.0));
     let at_rest = lone.bytes_in(REST) as f64 / REST.as_secs_f64() / 1000.0;
     print(
-        ("router_at_rest", "one router at rest, gossip and probes"),
+        ("router_at_rest", "one control plane at rest, gossip and probes"),
         MAX_PEERS,
         Some(at_rest),
         (3.0, "kB/s"),
@@ -54,18 +53,23 @@ fn resident_memory() -> Option<f64> {
     Some(kib.parse::<f64>().ok()? * 1024.0)
 }
 
-/// Measures one router in a described mesh. Returns it with its status.
-fn measure_router(peers: usize, memory_goal: f64, time_goal: f64) -> (LoneRouter, impl Sized + use<>) {
+/// Measures one control plane in a described mesh. Returns it with its status.
+fn measure_peer(peers: usize, memory_goal: f64, time_goal: f64) -> (LonePeer, impl Sized + use<>) {
     const CHANGES: u32 = 100;
     let before = resident_memory();
-    let mut lone = LoneRouter::new(peers, 1);
-    let (router, now, is_complete) = (&lone.router, lone.now, lone.routes == peers - 1);
-    let mut listed = router.peers(None, now);
-    listed.iter_mut().for_each(|peer| peer.links = router.topology().links_of(peer.name).into());
-    let status = (listed, router.connections(None, now), router.ipam_status(now));
+    let mut lone = LonePeer::new(peers, 1);
+    let (control_plane, now, is_complete) = (&lone.control_plane, lone.now, lone.routes == peers - 1);
+    let mut listed = control_plane.peers(None, now);
+    listed.iter_mut().for_each(|peer| peer.links = control_plane.topology().links_of(peer.name).into());
+    let status = (listed, control_plane.connections(None, now), control_plane.ipam_status(now));
     let memory =
         resident_memory().zip(before).filter(|_| is_complete).map(|(after, before)| (after - before) / MEGA);
-    print(("router_memory", "one router with its status document"), peers, memory, (memory_goal, "MB"));
+    print(
+        ("router_memory", "one control plane with its status document"),
+        peers,
+        memory,
+        (memory_goal, "MB"),
+    );
     let start = Instant::now();
     (0..CHANGES).for_each(|_| lone.change_two_advertisements());
     let time = is_complete.then_some((start.elapsed() / (2 * CHANGES)).as_secs_f64() * 1000.0);
@@ -73,8 +77,8 @@ fn measure_router(peers: usize, memory_goal: f64, time_goal: f64) -> (LoneRouter
     (lone, status)
 }
 
-/// Measures a mesh of whole routers.
-pub(crate) fn whole_routers(peers: usize) {
+/// Measures a mesh of whole control planes.
+pub(crate) fn whole_mesh(peers: usize) {
     const JOINS: u32 = 4;
     let mut world = World::large(1);
     for _ in 0..peers {

@@ -75,7 +75,7 @@ impl Remote {
 enum Update {
     /// The device has these forwarding entries now.
     Applied(ForwardingEntries),
-    /// The bridge does not exist yet, or the router has not published its paths.
+    /// The bridge does not exist yet, or the control plane has not published its paths.
     NotReady,
 }
 
@@ -105,7 +105,7 @@ pub struct Multicast {
     pub names: &'static Names,
     /// The listings of all peers.
     pub directory: watch::Receiver<Directory>,
-    /// `None` until the router has published its paths.
+    /// `None` until the control plane has published its paths.
     pub remotes: watch::Receiver<Option<Remotes>>,
     /// Receives the members. `None` until they are known.
     pub members: watch::Sender<Option<Members>>,

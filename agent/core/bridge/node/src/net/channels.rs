@@ -10,11 +10,11 @@ use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
+use weave_exit_routes::forwarding::Forwarding;
 use weave_kernel::names::Mac;
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::PeerTraffic;
 use weave_proto::{Cidr, Ipv6Range, PeerName};
-use weave_routes::forwarding::Forwarding;
 
 use super::error::NetError;
 use super::fail_closed::FailClosed;

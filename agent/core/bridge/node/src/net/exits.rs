@@ -17,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use tokio::sync::watch;
+use weave_exit_routes::forwarding::{Forwarding, NextHop, Selection};
 use weave_kernel::conntrack::{self, Tuple};
 use weave_kernel::names::Mac;
 use weave_kernel::nftables::{self, Drift, correct, drift, elements, remove_table};
@@ -28,7 +29,6 @@ use weave_nftables::uapi::NFTA_OBJ_DATA;
 use weave_nftables::{Count, FilledTable, IpFamily, SetId, TableFamily, address_from, kind};
 use weave_proto::routes::Destination;
 use weave_proto::{Cidr, PeerName};
-use weave_routes::forwarding::{Forwarding, NextHop, Selection};
 
 pub use self::host_routes::{RouteLookup, connected_networks, list_networks};
 use super::channels::publish;

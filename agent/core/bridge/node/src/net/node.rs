@@ -10,10 +10,10 @@ use std::sync::Arc;
 
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
+use weave_exit_routes::forwarding::Forwarding;
 use weave_proto::PeerName;
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::PeerTraffic;
-use weave_routes::forwarding::Forwarding;
 
 use super::channels::{
     AttachRequest, BridgeState, DetachRequest, NodeHealth, ReconcilerChannels, Request, SharedSpec, publish,

@@ -7,6 +7,7 @@ use std::net::IpAddr;
 use std::ops::Range;
 
 use netlink_packet_route::route::RouteProtocol;
+use weave_exit_routes::uplink::RouteOrigin;
 use weave_kernel::names::ROUTE_PROTOCOL;
 use weave_kernel::read_u32;
 use weave_kernel::uapi::{
@@ -14,7 +15,6 @@ use weave_kernel::uapi::{
 };
 use weave_nftables::address_from;
 use weave_proto::Cidr;
-use weave_routes::uplink::RouteOrigin;
 
 /// Length of `struct rtmsg` and of `struct ndmsg`.
 const HEADER_LEN: usize = 12;

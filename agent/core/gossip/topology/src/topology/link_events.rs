@@ -218,7 +218,7 @@ impl Topology {
     }
 
     /// Schedules what follows when the link with `peer` has come or gone: a new advertisement, new routes,
-    /// and reports to the router.
+    /// and reports to the control plane.
     fn on_links_changed(&mut self, peer: PeerName) {
         self.own.on_links_changed();
         self.reports.add_link_change(peer);

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use weave_control_plane::UnlinkedPeer;
 use weave_paths::{ForwardingTable, Method, Probe, ProbeReply, TransportEvent};
 use weave_proto::local::status::{SessionStatus, TunnelStatus};
 use weave_proto::peer::{Features, MeshHandshake, Message};
 use weave_proto::{PeerKey, PeerName};
-use weave_router::UnlinkedPeer;
 use weave_sessions::LinkEnd;
 use weave_topology::{Direction, LinkId};
 

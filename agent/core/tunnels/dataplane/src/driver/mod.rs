@@ -1,4 +1,4 @@
-//! Connects the router, which selects the path to each peer, to the userspace tunnels.
+//! Connects the control plane, which selects the path to each peer, to the userspace tunnels.
 //!
 //! ```text
 //!   links up, down ──> ┌────────┐ ── sessions, peers ──> engine (sleeve) <── records ──> UDP 6785
@@ -10,8 +10,8 @@
 //! The *engine* is the threads that encrypt and move packets. The *prober* sends and receives probes on the
 //! VXLAN device. An *on-demand* peer gets a session only while it has traffic.
 //!
-//! [`weave_sessions::manager`] decides which sessions exist, and which one to send with ([`sessions`]). The router
-//! passes its messages on. The driver answers probes at once, without the router.
+//! [`weave_sessions::manager`] decides which sessions exist, and which one to send with ([`sessions`]). The control plane
+//! passes its messages on. The driver answers probes at once, without the control plane.
 //!
 //! **One task** runs [`Driver::run`]. It can be cancelled at any `await`: the engine stops with it, and the
 //! next agent reports everything again. When idle, the task wakes at each [`TICK`] if there are sessions,
@@ -45,10 +45,10 @@ use std::time::Instant;
 
 use tokio::sync::mpsc;
 use weave_kernel::names;
+use weave_links::{DataConnectionEvent, MeshTrust};
 use weave_node::net::UnderlayWatch;
 use weave_os::tick::{TICK, align};
 use weave_paths::{ForwardingTable, Transport, TransportEvent};
-use weave_peer::{DataConnectionEvent, MeshTrust};
 use weave_probes::frame::ReceivedProbe;
 use weave_proto::PeerName;
 use weave_proto::peer::{Features, MeshHandshake};
@@ -95,7 +95,7 @@ pub struct DriverSettings {
     /// Source addresses that all peers may use: those of the network from which the cluster migrates.
     pub old_range: Option<weave_proto::Cidr>,
     /// The routes through other nodes.
-    pub forwarding: tokio::sync::watch::Receiver<weave_routes::forwarding::Forwarding>,
+    pub forwarding: tokio::sync::watch::Receiver<weave_exit_routes::forwarding::Forwarding>,
     /// Whether to add a queue for flows with few and small packets. See [`Tunnel::steering`].
     pub has_express_queue: bool,
     /// The UDP port for VXLAN.
@@ -104,7 +104,7 @@ pub struct DriverSettings {
     pub run_dir: std::path::PathBuf,
 }
 
-/// What the driver needs of the module [`peer`](weave_peer).
+/// What the driver needs of the crate [`links`](weave_links).
 pub struct PeerServices {
     /// The address of the links' socket.
     pub link_address: SocketAddr,
@@ -347,7 +347,7 @@ impl Driver {
                 self.on_session_probe(peer, session, from, &content)
             }
             Event::Demand(peer) => {
-                // The router then adds the peer to those that negotiate keys through the mesh.
+                // The control plane then adds the peer to those that negotiate keys through the mesh.
                 self.emit(DriverEvent::Traffic(vec![peer]));
                 self.sessions.handle_demand(peer, Instant::now());
             }

@@ -1,4 +1,4 @@
-//! Sends the router's probes, and key confirmations. [`super::received_probes`] handles the replies.
+//! Sends the control plane's probes, and key confirmations. [`super::received_probes`] handles the replies.
 //!
 //! A *key confirmation* is a record that only shows the peer that this node has the keys of a new session. A
 //! session is *confirmed* once a record has arrived in it.
@@ -14,7 +14,7 @@ use weave_sessions::ports::{Port, PortChoice};
 use super::Driver;
 use crate::sleeve::Egress;
 
-/// How long a sent probe is remembered. The router waits less for a reply.
+/// How long a sent probe is remembered. The control plane waits less for a reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Maximum age of the probes that are repeated when a session is confirmed. The peer may have lacked the keys
@@ -37,7 +37,7 @@ impl PendingProbe {
 }
 
 impl Driver {
-    /// Sends a probe of the router, and remembers it until its reply. An unsent probe counts as lost.
+    /// Sends a probe of the control plane, and remembers it until its reply. An unsent probe counts as lost.
     pub(super) fn send_probe(&mut self, probe: Probe) {
         let now = Instant::now();
         self.forget_old_probes(now);

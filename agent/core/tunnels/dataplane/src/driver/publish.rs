@@ -1,4 +1,4 @@
-//! Publishes the driver's state to the engine, to the peers and to the router.
+//! Publishes the driver's state to the engine, to the peers and to the control plane.
 //!
 //! Handlers only mark the state as changed. So the changes of several events are published together.
 
@@ -10,7 +10,7 @@ impl Driver {
         self.is_dirty = true;
     }
 
-    /// Sends the engine and the router what has changed.
+    /// Sends the engine and the control plane what has changed.
     pub(super) fn publish_changes(&mut self) {
         self.update_engine_peers();
         self.update_sessions(|sessions, env, now| sessions.handle_underlay(env, now));

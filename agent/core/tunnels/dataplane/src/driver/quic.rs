@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::time::Instant;
 
 use tokio::sync::mpsc;
+use weave_links::{DataConnectionEvent, DataDialer, Protocol};
 use weave_os::task::Task;
-use weave_peer::{DataConnectionEvent, DataDialer, Protocol};
 use weave_proto::PeerName;
 use weave_sessions::quic_connector::{QuicAction, Urgency};
 use weave_topology::Direction;

@@ -1,12 +1,12 @@
-//! Handles received probe packets: answers the requests of peers, and reports replies to the router.
+//! Handles received probe packets: answers the requests of peers, and reports replies to the control plane.
 //!
 //! A request is *urgent* if its sender suspects that its pods' packets are lost. Any probe packet in a
 //! session also *confirms* that session: it shows that the peer has the keys.
 
 use std::time::Instant;
 
+use weave_links::Protocol;
 use weave_paths::{Method, Path, Probe, ProbeReply};
-use weave_peer::Protocol;
 use weave_probes::frame::ReceivedProbe;
 use weave_probes::packet::{Kind, LOSS_PROBE_LEN, Padding, ProbePacket};
 use weave_proto::PeerName;
@@ -122,7 +122,7 @@ impl Driver {
         }
     }
 
-    /// Finds the request that a reply answers: a probe of the router, or one of a test of offloads.
+    /// Finds the request that a reply answers: a probe of the control plane, or one of a test of offloads.
     fn on_probe_reply(&mut self, peer: PeerName, packet: ProbePacket, method: Method) {
         let now = Instant::now();
         let tested = TestedPath { peer, method };
@@ -138,7 +138,7 @@ impl Driver {
         }
     }
 
-    /// Reports the reply to `probe` to the tests of offloads, and to the router unless the path damages
+    /// Reports the reply to `probe` to the tests of offloads, and to the control plane unless the path damages
     /// packets.
     fn report_reply(&mut self, probe: Probe, packet: ProbePacket, tested: TestedPath, now: Instant) {
         let TestedPath { peer, method } = tested;
@@ -149,7 +149,7 @@ impl Driver {
                 self.offload_tests.handle_alive(tested, now);
             }
             if damages_packets {
-                // The reply is withheld, so that the router selects another path.
+                // The reply is withheld, so that the control plane selects another path.
                 return;
             }
         }

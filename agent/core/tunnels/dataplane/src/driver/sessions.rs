@@ -1,11 +1,11 @@
-//! Connects [`weave_sessions::manager`], which decides about sessions, to TLS, the router and the engine.
+//! Connects [`weave_sessions::manager`], which decides about sessions, to TLS, the control plane and the engine.
 //!
 //! The *engine* is [`crate::sleeve`], which encrypts the packets.
 
 use std::net::IpAddr;
 use std::time::Instant;
 
-use weave_peer::{HandshakeState, MeshOffer, MeshTls, MeshTrust, PeerCertificate};
+use weave_links::{HandshakeState, MeshOffer, MeshTls, MeshTrust, PeerCertificate};
 use weave_proto::PeerKey;
 use weave_proto::ports::SLEEVE_PORT;
 use weave_sessions::environment::{Environment, HandshakeOffer, Tls, Verified};

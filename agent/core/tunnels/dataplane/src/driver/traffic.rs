@@ -65,7 +65,7 @@ impl Driver {
         }
     }
 
-    /// Reports peers with traffic to the router, and to the tests of offloads.
+    /// Reports peers with traffic to the control plane, and to the tests of offloads.
     pub(super) fn report_traffic(&mut self, peers: Vec<PeerName>) {
         self.offload_tests.handle_traffic(&peers, Instant::now());
         if !peers.is_empty() {

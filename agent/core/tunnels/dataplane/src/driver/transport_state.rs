@@ -1,4 +1,4 @@
-//! Reports the state of each encrypted transport to the router.
+//! Reports the state of each encrypted transport to the control plane.
 //!
 //! A *transport* is a direct method (`fastdp`, which is VXLAN, `sleeve` or `quic`), or relaying. Its event
 //! says whether this node can send to a peer by it, and up to which packet size. Probes then find out whether

@@ -1,4 +1,4 @@
-//! Reports to the router whether this node can send VXLAN (`fastdp`) to each peer, and up to which size.
+//! Reports to the control plane whether this node can send VXLAN (`fastdp`) to each peer, and up to which size.
 //!
 //! That depends on the VXLAN device for the family of the peer's underlay address, and on the MTU towards
 //! that address.

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 
 use bytes::Bytes;
-use weave_peer::Protocol;
+use weave_links::Protocol;
 
 /// Maximum number of bytes that wait per queue: a dozen GSO packets. More would only add delay.
 const MAX_BYTES: usize = 1 << 20;

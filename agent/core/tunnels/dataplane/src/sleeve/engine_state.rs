@@ -13,8 +13,8 @@ use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use tokio::sync::watch;
+use weave_exit_routes::forwarding::Forwarding;
 use weave_proto::{Cidr, PeerName};
-use weave_routes::forwarding::Forwarding;
 use weave_sessions::address::RemoteAddress;
 use weave_sessions::ports::{Port, PortChoice};
 use weave_sessions::sessions::{SessionCounts, SessionSettings};

@@ -212,7 +212,7 @@ impl Engine {
     /// [`Self::set_peers`].
     pub fn follow_routes(
         &self,
-        forwarding: tokio::sync::watch::Receiver<weave_routes::forwarding::Forwarding>,
+        forwarding: tokio::sync::watch::Receiver<weave_exit_routes::forwarding::Forwarding>,
     ) {
         self.shared.state().forwarding = Some(forwarding);
     }
@@ -281,7 +281,7 @@ impl Engine {
         &self,
         peer: PeerName,
         connection: quinn::Connection,
-        protocol: weave_peer::Protocol,
+        protocol: weave_links::Protocol,
     ) -> (QuicConnection, Task) {
         let receiver = RecordReceiver::new(&self.first_worker);
         let quic = QuicConnection::new(peer, connection, protocol);

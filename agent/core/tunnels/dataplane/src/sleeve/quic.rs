@@ -24,7 +24,7 @@ use bytes::Bytes;
 use etherparse::{Ipv4Header, UdpHeader};
 use futures_util::FutureExt as _;
 use quinn::{AckFrequencyConfig, MtuDiscoveryConfig, TransportConfig, VarInt};
-use weave_peer::{Protocol, Watchdog};
+use weave_links::{Protocol, Watchdog};
 
 use super::endpoint::RecordSource;
 use super::quic_connection::QuicConnection;
@@ -111,7 +111,7 @@ pub(super) async fn run(
     receiver: RecordReceiver,
 ) {
     // The connection can be quiet, because the overlay probes its path.
-    let watchdog = Watchdog::new(quic.connection().clone(), protocol, weave_peer::Purpose::Packets);
+    let watchdog = Watchdog::new(quic.connection().clone(), protocol, weave_links::Purpose::Packets);
     tokio::select! {
         reason = watchdog.run() => shared.emit(Event::QuicLost { quic: quic.clone(), reason: reason.text }),
         () = quic.send_backlog(&shared.count) => {}

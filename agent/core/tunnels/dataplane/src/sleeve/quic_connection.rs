@@ -11,8 +11,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use quinn::{Connection, SendDatagramError, VarInt};
 use tokio::sync::Notify;
+use weave_links::Protocol;
 use weave_os::sync::lock;
-use weave_peer::Protocol;
 use weave_proto::PeerName;
 use weave_sleeve::encapsulate::Batch;
 

@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64};
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::watch;
+use weave_exit_routes::forwarding::{Forwarding, NextHop};
 use weave_proto::PeerName;
-use weave_routes::forwarding::{Forwarding, NextHop};
 use weave_sessions::address::RemoteAddress;
 use weave_sessions::ports::PerPort;
 use weave_sleeve::keys::QueueKey;

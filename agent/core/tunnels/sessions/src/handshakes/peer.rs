@@ -3,9 +3,9 @@
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
+use weave_control_plane::UnlinkedPeer;
 use weave_proto::peer::{HandshakeStep, MeshHandshake};
 use weave_proto::{Backoff, PeerKey, PeerName};
-use weave_router::UnlinkedPeer;
 use weave_sleeve::keys::Role;
 
 use crate::address::RemoteAddress;

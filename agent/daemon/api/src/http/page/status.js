@@ -119,7 +119,7 @@ function readUse({ addresses, active, free }) {
 function readNodes() {
   nodes = new Map(report.router.peers.map((peer) => [peer.name, peer]));
   for (const share of report.ipam?.shares ?? []) {
-    // The router lists an unreachable peer for a minute only, but the peer keeps its share.
+    // The control plane lists an unreachable peer for a minute only, but the peer keeps its share.
     const peer = nodes.get(share.peer) ?? { name: share.peer, nickname: share.nickname ?? share.peer, links: [] };
     nodes.set(peer.name, { ...peer, addresses: share.addresses, ...readUse(share) });
   }

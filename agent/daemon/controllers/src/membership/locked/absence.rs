@@ -13,11 +13,11 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use anyhow::Result;
+use weave_control_plane::ControlPlane;
 use weave_proto::PeerName;
 use weave_proto::local::members::{AbsenceMark, MembersRequest};
 use weave_proto::local::status::{ConnectionState, Status};
 use weave_reporting::notes::{Notes, ProblemKind};
-use weave_router::Router;
 use weave_settings::table::TEMPORARY;
 use weave_status::absence::{MIN_ABSENCE_SECS, marks};
 
@@ -57,8 +57,13 @@ impl MemberCommands {
     }
 }
 
-fn reachable_peers(router: &Router) -> BTreeSet<PeerName> {
-    router.topology().peers().filter(|peer| peer.reachable).map(|peer| peer.advertisement.name).collect()
+fn reachable_peers(control_plane: &ControlPlane) -> BTreeSet<PeerName> {
+    control_plane
+        .topology()
+        .peers()
+        .filter(|peer| peer.reachable)
+        .map(|peer| peer.advertisement.name)
+        .collect()
 }
 
 /// The seconds for which each absent temporary node may still stay away.

@@ -40,7 +40,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_secs(8);
 pub struct MemberCommands {
     pub event_loop: EventLoopHandle,
     pub members: MembersReceiver,
-    /// Locked during each change, because the file and the router may have different keys meanwhile.
+    /// Locked during each change, because the file and the control plane may have different keys meanwhile.
     pub key_file: Arc<Mutex<AdminKeyFile>>,
     pub identity: Identity,
     pub inviter: Inviter,
@@ -123,13 +123,13 @@ impl MemberCommands {
         }
 
         let request = sign_request(MemberAction::Leave, &self.identity);
-        let sent = self.event_loop.change(move |router, now| {
-            router.leave_members(request, now);
-            router.topology().is_reachable(list.admin_node.value)
+        let sent = self.event_loop.change(move |control_plane, now| {
+            control_plane.leave_members(request, now);
+            control_plane.topology().is_reachable(list.admin_node.value)
         });
         let may_reach_admin = sent.await.unwrap_or_else(|error| {
             // The request may have been sent all the same.
-            tracing::debug!(%error, "the router has not confirmed the request to leave");
+            tracing::debug!(%error, "the control plane has not confirmed the request to leave");
             true
         });
         if !may_reach_admin {

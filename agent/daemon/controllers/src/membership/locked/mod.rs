@@ -1,6 +1,6 @@
 //! Connects the member list of a locked mesh to the agent's start, its files and the operator.
 //!
-//! The router exchanges and enforces the list. This file decides with which list the agent starts. The first
+//! The control plane exchanges and enforces the list. This file decides with which list the agent starts. The first
 //! row that fits applies:
 //!
 //! | the store has | the start has | action |
@@ -10,8 +10,8 @@
 //! | no list, but the node has had one | anything | refuse, because the node would accept revoked peers |
 //! | nothing | `--locked` | create an admin key and the first list; refuse if there is a key already |
 //!
-//! Before that, [`finish_restore`] installs a staged backup. Afterwards, [`router_config`] passes the list to
-//! the router.
+//! Before that, [`finish_restore`] installs a staged backup. Afterwards, [`members_config`] passes the list to
+//! the control plane.
 
 mod absence;
 mod admin_key;
@@ -22,10 +22,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow, bail};
+use weave_links::InvitationKeys;
 use weave_members::{Admin, Lists, MembersConfig, sign_request};
 use weave_os::random::random_bytes;
 use weave_os::time::unix_time;
-use weave_peer::InvitationKeys;
 use weave_proto::PeerKey;
 use weave_proto::peer::members::{Change, MemberAction};
 use weave_settings::Settings;
@@ -247,8 +247,8 @@ fn create_key_and_first_list(resolved: &Resolved, identity: &Identity) -> Result
     Ok(lists)
 }
 
-/// Returns what the router needs to enforce the list.
-pub fn router_config(settings: &Settings, loaded: &Loaded) -> MembersConfig {
+/// Returns what the control plane needs to enforce the list.
+pub fn members_config(settings: &Settings, loaded: &Loaded) -> MembersConfig {
     if settings.option_against_lock().is_some() {
         return MembersConfig::default();
     }

@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, bail};
 use tokio::sync::Mutex;
+use weave_control_plane::ControlPlane;
 use weave_event_loop::{EventLoopHandle, MembersReceiver};
 use weave_members::MembersView;
 use weave_proto::local::status::{ConnectionState, Status};
@@ -13,7 +14,6 @@ use weave_proto::peer::members::{Member, MemberList};
 use weave_proto::peer::{Refusal, RefusalCode};
 use weave_proto::text::abridged;
 use weave_reporting::notes::{Notes, ProblemKind};
-use weave_router::Router;
 use weave_status::StatusReceiver;
 use weave_status::membership::{label, settings_naming};
 use weave_status::render::clean_lines;
@@ -102,23 +102,23 @@ impl MembershipMonitor {
         self.notes.set(ProblemKind::NotLocked, warning);
     }
 
-    /// Reports whether the admin key is on the right node, and passes a key that has returned to the router.
+    /// Reports whether the admin key is on the right node, and passes a key that has returned to the control plane.
     async fn check_key(&self, file: &AdminKeyFile, view: &MembersView, list: &MemberList, role: Role) {
         let problem = key_problem(file, list, role);
-        let router_lacks_key = role == Role::Admin && !view.is_admin;
-        if router_lacks_key && problem.is_none() {
-            // The operator may have put the file back. If a step fails, the router still lacks the key, and
+        let control_plane_lacks_key = role == Role::Admin && !view.is_admin;
+        if control_plane_lacks_key && problem.is_none() {
+            // The operator may have put the file back. If a step fails, the control plane still lacks the key, and
             // the next check tries again.
-            if let Err(error) = self.pass_key_to_router(file).await {
-                tracing::debug!(%error, "cannot pass the admin key to the router");
+            if let Err(error) = self.pass_key_to_control_plane(file).await {
+                tracing::debug!(%error, "cannot pass the admin key to the control plane");
             }
         }
         self.notes.set(ProblemKind::AdminKey, problem);
     }
 
-    async fn pass_key_to_router(&self, file: &AdminKeyFile) -> Result<()> {
+    async fn pass_key_to_control_plane(&self, file: &AdminKeyFile) -> Result<()> {
         let signer = file.read()?.map(admin_key::signer);
-        self.event_loop.change(|router, now| router.set_admin_signer(signer, now)).await?;
+        self.event_loop.change(|control_plane, now| control_plane.set_admin_signer(signer, now)).await?;
         Ok(())
     }
 
@@ -137,7 +137,7 @@ impl MembershipMonitor {
 
     /// Says which members have returned to a restored admin node.
     async fn restore_progress(&self, list: &MemberList) -> String {
-        let reachable = match self.event_loop.read(Router::reachable_names).await {
+        let reachable = match self.event_loop.read(ControlPlane::reachable_names).await {
             Ok(reachable) => reachable,
             Err(error) => return format!("{RESTORED} (cannot list the members that are back: {error})"),
         };
@@ -198,9 +198,11 @@ impl MembershipMonitor {
     /// Deletes the key after another node has become the admin node. With it, this node could undo its own
     /// revocation.
     async fn delete_key(&self, file: &AdminKeyFile) {
-        // The router forgets the key even if the disk cannot be written. `key_problem` then reports the file.
-        if let Err(error) = self.event_loop.change(|router, now| router.set_admin_signer(None, now)).await {
-            tracing::debug!(%error, "the router has not confirmed that it has dropped the admin key");
+        // The control plane forgets the key even if the disk cannot be written. `key_problem` then reports the file.
+        if let Err(error) =
+            self.event_loop.change(|control_plane, now| control_plane.set_admin_signer(None, now)).await
+        {
+            tracing::debug!(%error, "the control plane has not confirmed that it has dropped the admin key");
         }
         match file.remove() {
             Ok(()) => tracing::info!("another node is the admin node now; deleted this node's admin key"),

@@ -1,7 +1,7 @@
 mod releases;
 
 use tempfile::TempDir;
-use weave_peer::{JoinToken, Secrets};
+use weave_links::{JoinToken, Secrets};
 use weave_proto::peer::ipam::{Founding, IpamPhase, IpamState, UniverseState};
 use weave_proto::{PeerKey, PeerName};
 use weave_settings::DEFAULT_RANGE;
@@ -12,7 +12,7 @@ use weave_store::SavedMembership;
 use super::*;
 use crate::mesh_settings::start::StartSettings;
 
-/// Starts an agent up to the point at which it creates the router.
+/// Starts an agent up to the point at which it creates the control plane.
 fn start(folder: &TempDir, args: &[&str]) -> Result<(Store, Loaded)> {
     let data_dir = format!("--data-dir={}", folder.path().display());
     let own = Invocation::parse(&[&[data_dir.as_str()], args].concat())?;

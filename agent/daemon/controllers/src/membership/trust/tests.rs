@@ -1,7 +1,7 @@
 use std::collections::BTreeSet;
 use std::num::NonZeroU16;
 
-use weave_peer::JoinToken;
+use weave_links::JoinToken;
 use weave_proto::peer::ipam::{Founding, IpamPhase, IpamState, UniverseState};
 use weave_settings::DEFAULT_RANGE;
 use weave_settings::sources::Invocation;

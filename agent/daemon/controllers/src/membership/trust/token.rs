@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::Result;
-use weave_peer::JoinToken;
+use weave_links::JoinToken;
 use weave_settings::table::Values;
 use weave_settings::{Settings, Target, token_options};
 use weave_state_files::data_dir::{DataFile, MESH_OPTIONS, SECRET, USED_TOKENS, json};

@@ -1,4 +1,4 @@
-//! Derives from the router's forwarding table how the kernel reaches each peer, and with which MTU.
+//! Derives from the control plane's forwarding table how the kernel reaches each peer, and with which MTU.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;

@@ -3,8 +3,8 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use weave_lab::wait::deadline;
+use weave_links::{PeerEvent, PeerNet, Secrets, Settings};
 use weave_members::MembersView;
-use weave_peer::{PeerEvent, PeerNet, Secrets, Settings};
 use weave_proto::PeerUid;
 use weave_proto::peer::Hello;
 use weave_proto::peer::ipam::{IpamPhase, IpamState};

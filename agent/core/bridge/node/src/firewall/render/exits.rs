@@ -21,6 +21,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::LazyLock;
 use std::time::Duration;
 
+use weave_exit_routes::forwarding::{NextHop, Selection};
+use weave_exit_routes::{MAX_ROUTES, UNROUTED};
 use weave_nftables::flow_counters::{self, TEST_MAC, set_name};
 use weave_nftables::uapi::RTN_LOCAL;
 use weave_nftables::{
@@ -29,8 +31,6 @@ use weave_nftables::{
 };
 use weave_proto::routes::{Destination, Route};
 use weave_proto::{Cidr, PeerName};
-use weave_routes::forwarding::{NextHop, Selection};
-use weave_routes::{MAX_ROUTES, UNROUTED};
 
 use super::common::{
     DESTINATION_PORT, FRAME_FROM, FixedChain, ICMP_TYPE, TUNNEL_PREFIX, chain, differs_network,

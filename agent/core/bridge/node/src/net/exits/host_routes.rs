@@ -12,6 +12,7 @@ use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteMessage, Rout
 use netlink_packet_route::rule::RuleMessage;
 use rustix::io::Errno;
 use rustix::net::netdevice::index_to_name;
+use weave_exit_routes::uplink::{Hop, HostRoute, HostRouteKind, KnownNetworks, RouteOrigin};
 use weave_kernel::names::{TUN, VXLAN, VXLAN6, is_own_device};
 use weave_kernel::netlink::route::{invalid_route, ip_of, is_unroutable, output_index_of, route_query};
 use weave_kernel::{KernelError, Netlink, errno, sys};
@@ -19,7 +20,6 @@ use weave_nftables::IpFamily;
 use weave_nftables::packet_path::{CLOSED_NODE_MARK, POLICY_MARK};
 use weave_proto::addr::family_bits;
 use weave_proto::{Cidr, Names};
-use weave_routes::uplink::{Hop, HostRoute, HostRouteKind, KnownNetworks, RouteOrigin};
 
 use crate::firewall::render::exits::Mark;
 use crate::net::observe::RouteAttributes;

@@ -8,6 +8,9 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use weave_exit_routes::RouteList;
+use weave_exit_routes::forwarding::{Forwarding, NextHop, Selection};
+use weave_exit_routes::uplink::{Guard, Hop, SourceRule, UplinkRules};
 use weave_policy::{Chain, ChainRule, ChainVerdict, Condition, Direction, Elements, Ruleset};
 use weave_proto::Cidr;
 use weave_proto::Ipv6Prefix;
@@ -15,9 +18,6 @@ use weave_proto::local::cni::{HostPorts, PortMapping, PortProtocol};
 use weave_proto::local::migration::{OldNetwork, OldNetworkKind};
 use weave_proto::routes::{ExitNode, Route};
 use weave_reporting::notes::Notes;
-use weave_routes::RouteList;
-use weave_routes::forwarding::{Forwarding, NextHop, Selection};
-use weave_routes::uplink::{Guard, Hop, SourceRule, UplinkRules};
 
 use super::lab::*;
 use crate::host_ports::{HostPortTable, Precedence};

@@ -1,11 +1,11 @@
 //! Watches the devices, addresses, routes, routing rules and settings of other programs, on which an exit node's uplinks depend.
 
 use netlink_sys::protocols::NETLINK_ROUTE;
+use weave_exit_routes::uplink::{KnownNetworks, RouteOrigin};
 use weave_kernel::KernelError;
 use weave_kernel::netlink::Header;
 use weave_kernel::uapi::*;
 use weave_proto::Names;
-use weave_routes::uplink::{KnownNetworks, RouteOrigin};
 
 use super::subscription::Subscription;
 use crate::net::raw;

@@ -27,7 +27,7 @@ impl EngineState {
         };
 
         let mut out = EndpointWriter::new(socket, &endpoint, &session.status.count);
-        // A probe that cannot be encrypted counts as lost. The router repeats it.
+        // A probe that cannot be encrypted counts as lost. The control plane repeats it.
         if self.encapsulator.push_probe(content, len, &params, &mut out).is_err() {
             return false;
         }

@@ -2,7 +2,7 @@
 
 use tokio::runtime::Runtime;
 use tokio::sync::{mpsc as async_mpsc, watch};
-use weave_peer::{DataConfig, DataConnectionEvent, PeerEvent, PeerNet, Protocol, Secrets, Settings};
+use weave_links::{DataConfig, DataConnectionEvent, PeerEvent, PeerNet, Protocol, Secrets, Settings};
 use weave_proto::PeerUid;
 use weave_proto::peer::Hello;
 use weave_proto::ports::DEFAULT_PORT;

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
+use weave_control_plane::UnlinkedPeer;
 use weave_proto::peer::{MeshHandshake, Message};
 use weave_proto::{PeerKey, PeerName, PeerUid};
-use weave_router::UnlinkedPeer;
 use weave_sleeve::keys::{Role, Suite};
 use weave_sleeve::session::{Output, Session as Epochs};
 use weave_topology::LinkId;

@@ -1,5 +1,5 @@
-//! Changes the member list in three steps: the router signs a proposal, the store saves it, and only then the
-//! router uses it. So no peer receives a list that a restart would forget.
+//! Changes the member list in three steps: the control plane signs a proposal, the store saves it, and only then the
+//! control plane uses it. So no peer receives a list that a restart would forget.
 
 use std::io;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ impl MemberCommands {
         self.commit(MembersCommand::Change(change), Some(key)).await
     }
 
-    /// Stores the result of a command, and only then lets the router use it. `key` becomes this
+    /// Stores the result of a command, and only then lets the control plane use it. `key` becomes this
     /// node's admin key.
     pub(super) async fn commit(&self, command: MembersCommand, key: Option<Identity>) -> Result<(), Failure> {
         self.commit_with(|_| Ok(command), key, Span::none()).await
@@ -50,20 +50,20 @@ impl MemberCommands {
                 Ok(proposal) => (Some(proposal), Ok(())),
                 Err(failure) => (None, Err(failure)),
             };
-            // The router must also learn of a failure, which `None` reports.
-            let concluded = commands
-                .event_loop
-                .change(move |router, now| span.in_scope(|| router.conclude_members(stored, now)));
+            // The control plane must also learn of a failure, which `None` reports.
+            let concluded = commands.event_loop.change(move |control_plane, now| {
+                span.in_scope(|| control_plane.conclude_members(stored, now))
+            });
             // A stored change holds, even if the disk is full by now or the agent stops.
             if let Err(error) = Handle::current().block_on(concluded) {
-                tracing::debug!(%error, "the router has not confirmed the end of a member list change");
+                tracing::debug!(%error, "the control plane has not confirmed the end of a member list change");
             }
             result
         });
         committed.await.map_err(internal)?
     }
 
-    /// Lets the router sign the result of a command, and writes it to the store. Blocks.
+    /// Lets the control plane sign the result of a command, and writes it to the store. Blocks.
     fn store_proposal(
         &self,
         decide: impl FnOnce(&MembersView) -> Result<MembersCommand, Failure> + Send + 'static,
@@ -72,9 +72,9 @@ impl MemberCommands {
     ) -> Result<Proposal, Failure> {
         let trusted = self.members.borrow().admin_key;
         let signer = key.clone().map(admin_key::signer);
-        let proposed = self.event_loop.change(|router, now| {
-            let command = decide(router.members())?;
-            router.propose_members(command, signer, now).map_err(refused)
+        let proposed = self.event_loop.change(|control_plane, now| {
+            let command = decide(control_plane.members())?;
+            control_plane.propose_members(command, signer, now).map_err(refused)
         });
         let proposal = Handle::current().block_on(proposed).map_err(unchanged)??;
 

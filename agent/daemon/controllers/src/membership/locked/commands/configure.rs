@@ -1,5 +1,6 @@
 //! Checks and commits the edits of the mesh's configuration: its settings, routes and policies.
 
+use weave_exit_routes::{RouteError, RouteList, stored};
 use weave_members::configuration::{self, EditError};
 use weave_members::{ChangeError, MembersCommand, MembersView};
 use weave_proto::Cidr;
@@ -7,7 +8,6 @@ use weave_proto::local::configuration::{Author, Configuration, Edit, Transition}
 use weave_proto::local::control::Failure;
 use weave_proto::peer::members::MemberList;
 use weave_proto::routes::SETTING;
-use weave_routes::{RouteError, RouteList, stored};
 use weave_settings::shared;
 use weave_settings::table::{IPV6_PREFIX, Values};
 use weave_status::render::clean;
@@ -58,7 +58,7 @@ impl MemberCommands {
             settings.insert(SETTING.to_owned(), stored::write(&routes, list).map_err(refused)?);
         }
 
-        // The router checks the limits too, but a dry run does not reach it.
+        // The control plane checks the limits too, but a dry run does not reach it.
         let mut result = list.clone();
         result.settings.value.extend(settings.clone());
         result.settings.value.retain(|_, value| !value.is_empty());

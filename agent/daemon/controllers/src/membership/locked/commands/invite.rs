@@ -2,8 +2,8 @@
 
 use tracing::Span;
 use weave_event_loop::internal;
+use weave_links::InvitationKeys;
 use weave_members::{ChangeError, MembersCommand, MembersView};
-use weave_peer::InvitationKeys;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::members::{AbsenceMark, MembersAnswer, SecretText};
 use weave_proto::peer::members::{Change, InvitationId};

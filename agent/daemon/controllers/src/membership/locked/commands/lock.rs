@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tracing::Span;
+use weave_control_plane::ControlPlane;
+use weave_exit_routes::RouteError;
 use weave_members::{MembersCommand, MembersView};
 use weave_proto::PeerKey;
 use weave_proto::local::control::{Failure, FailureCode};
@@ -10,8 +12,6 @@ use weave_proto::local::members::{LockCandidate, LockPreview};
 use weave_proto::peer::Features;
 use weave_proto::peer::members::Change;
 use weave_proto::routes;
-use weave_router::Router;
-use weave_routes::RouteError;
 
 use super::{MemberCommands, new_key, refused};
 
@@ -74,17 +74,18 @@ impl MemberCommands {
 }
 
 /// Returns the peers in reach and the owners of addresses.
-fn candidates(router: &Router) -> Vec<LockCandidate> {
+fn candidates(control_plane: &ControlPlane) -> Vec<LockCandidate> {
     let mut peers = BTreeMap::new();
-    for name in router.ipam().ring_snapshot().owners {
-        let saved = router.topology().known_peer(name);
+    for name in control_plane.ipam().ring_snapshot().owners {
+        let saved = control_plane.topology().known_peer(name);
         let nickname = saved.map(|peer| peer.nickname.clone());
         let key = saved.map(|peer| peer.key);
         let supported = saved.is_some_and(|peer| peer.features.has(Features::MEMBERS));
         peers.insert(name, LockCandidate { name, nickname, key, reachable: false, supported });
     }
     // What a reachable peer advertises replaces what was saved about it.
-    for peer in router.topology().peers().filter(|peer| peer.reachable).map(|peer| peer.advertisement) {
+    for peer in control_plane.topology().peers().filter(|peer| peer.reachable).map(|peer| peer.advertisement)
+    {
         let name = peer.name;
         let nickname = Some(peer.nickname.clone());
         let key = Some(peer.key);

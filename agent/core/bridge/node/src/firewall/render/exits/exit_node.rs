@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use weave_exit_routes::uplink::{Guard, Hop, SourceRule};
+use weave_exit_routes::{PRIVATE, UNROUTED};
 use weave_nftables::uapi::RTN_LOCAL;
 use weave_nftables::{Chain, Field, IpFamily, Rule, Verdict, octets, packet_path};
 use weave_proto::routes::{Destination, Route};
-use weave_routes::uplink::{Guard, Hop, SourceRule};
-use weave_routes::{PRIVATE, UNROUTED};
 
 use super::{Builder, Mark, ORIGINAL, from_any_tunnel, probe_equals, to_network};
 use crate::firewall::elements::device;
