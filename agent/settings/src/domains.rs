@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use clap::Args;
-use weave_node::policy::DomainOptions;
 use weave_policy::PodNetwork;
+use weave_policy_engine::DomainOptions;
 
 use super::values::{List, ListOf, TimeError, parse_seconds_in, parse_trimmed};
 

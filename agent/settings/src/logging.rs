@@ -82,7 +82,7 @@ const MODULE_NAMES: [(&str, &str); 14] = [
     ("weave_links", "peer"),
     ("weave_node::net", "net"),
     ("weave_node::firewall", "firewall"),
-    ("weave_node::policy", "policy"),
+    ("weave_policy_engine", "policy"),
     ("weave_cni_server", "cni"),
     ("weave_store", "store"),
     ("weave_api::http", "http"),

@@ -12,10 +12,10 @@ use weave_netns::netfilter;
 use weave_netns::ns::Netns;
 use weave_netns::settings::Settings;
 use weave_node::net::FailClosed;
-use weave_node::policy::table::PolicyTable;
 use weave_policy::{
     Change, ClusterState, Compiler, Labels, NamedPort, Pod, Policy, Protocol, Update, nftables,
 };
+use weave_policy_engine::table::PolicyTable;
 
 use crate::dataplane::Measurement::{self, Connections, Requests, RoundTrip, Tcp1, Tcp4, Udp};
 use crate::dataplane::{HandMade, UNIVERSE, WeaveNetwork, take_turns, through_service};

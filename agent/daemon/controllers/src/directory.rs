@@ -13,7 +13,7 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 use weave_dns::{Domain, NameRegistry, Server, ServiceRegistry};
 use weave_event_loop::Input;
-use weave_node::multicast::Members;
+use weave_multicast::Members;
 use weave_proto::peer::directory::{Directory, Entries};
 
 pub use self::pings::ping_lost_nodes;

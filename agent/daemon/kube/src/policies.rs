@@ -25,8 +25,8 @@ use resolvers::{RESOLVERS_INTERVAL, find_resolvers};
 use sinks::PolicySink;
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
-use weave_node::policy::PolicyHandle;
 use weave_policy::{Change, Policy, Update};
+use weave_policy_engine::PolicyHandle;
 use weave_reporting::notes::{Notes, ProblemKind};
 
 use super::Cluster;

@@ -45,7 +45,7 @@ use weave_event_loop::status_publisher::{StaticStatus, StatusPublisher};
 use weave_event_loop::{Allocations, EventLoop, EventLoopHandle, Inbox, Input, MembersReceiver};
 use weave_links::Secrets;
 use weave_node::net::NodeNetwork;
-use weave_node::policy::PolicyHandle;
+use weave_policy_engine::PolicyHandle;
 use weave_proto::PeerName;
 use weave_proto::local::status::NodeStatus;
 use weave_proto::peer::directory::Directory;

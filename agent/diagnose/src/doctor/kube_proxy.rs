@@ -10,7 +10,7 @@ mod settings;
 use std::time::Duration;
 
 use serde_json::Value;
-use weave_node::policy::PolicyHandle;
+use weave_policy_engine::PolicyHandle;
 use weave_proto::Cidr;
 use weave_proto::local::status::NodeStatus;
 use weave_reporting::notes::{Notes, ProblemKind};

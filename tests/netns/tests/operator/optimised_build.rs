@@ -18,7 +18,7 @@ const GOLDEN_FIREWALL: &str =
 /// The address of the node in [`GOLDEN_FIREWALL`].
 const GOLDEN_ADDRESS: &str = "10.33.0.1";
 const POD_CIDR: &str = "10.32.0.0/12";
-const GOLDEN_POLICIES: &str = include_str!("../../../../agent/core/bridge/node/src/policy/table/golden.nft");
+const GOLDEN_POLICIES: &str = include_str!("../../../../agent/features/policies/engine/src/table/golden.nft");
 /// The chains of [`GOLDEN_POLICIES`] that do not depend on the policies.
 const FIXED_CHAINS: [&str; 12] = [
     "local_servers",

@@ -51,7 +51,7 @@ pub struct NodeSpec {
 
 impl NodeSpec {
     /// Returns the addresses of all pods in each family.
-    pub(crate) fn pod_ranges(&self) -> impl Iterator<Item = Cidr> + use<> {
+    pub fn pod_ranges(&self) -> impl Iterator<Item = Cidr> + use<> {
         std::iter::once(self.mesh_range).chain(self.options.ipv6.map(Cidr::from))
     }
 }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weave_node::multicast::Members;
+use weave_multicast::Members;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::directory::{GroupStatus, MemberNode};
 use weave_proto::local::status::Status;

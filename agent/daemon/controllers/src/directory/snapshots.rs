@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use weave_control_plane::{ControlPlane, NodeSnapshot};
 use weave_dns::{Network, NodeNames, node_names};
 use weave_event_loop::EventLoopHandle;
-use weave_node::multicast::{Remote, Remotes};
+use weave_multicast::{Remote, Remotes};
 use weave_paths::PeerRoute;
 
 /// The pause after each reading of the nodes' names.

@@ -17,8 +17,8 @@ use weave_nftables::flow_counters::{CROWDED_KEYS, CounterSet, FlowCounter, MAX_S
 use weave_nftables::uapi::NFTA_TABLE_HANDLE;
 use weave_nftables::{Batch, IpFamily, SetId, TableFamily, kind};
 use weave_node::firewall::elements::{POLICY_TABLE, TABLE};
-use weave_node::policy::PolicyHandle;
 use weave_policy::DomainName;
+use weave_policy_engine::PolicyHandle;
 
 use super::clock::now_ms;
 

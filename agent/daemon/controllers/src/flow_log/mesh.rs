@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use weave_control_plane::QueryResult;
 use weave_event_loop::EventLoopHandle;
 use weave_flow_log::FlowReport;
-use weave_node::policy::PolicyHandle;
+use weave_policy_engine::PolicyHandle;
 use weave_proto::PeerName;
 use weave_proto::peer::Query;
 use weave_proto::peer::flows::FlowFilter;

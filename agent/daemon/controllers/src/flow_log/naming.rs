@@ -17,8 +17,8 @@ use weave_flow_log::{
     Departure, End, FlowKey, Naming, Observation, Protocol, RemoteHolders, Sighting, SightingKey, Workload,
 };
 use weave_node::net::own;
-use weave_node::policy::{PolicyHandle, denied_by};
 use weave_policy::{Compiler, Connection, DomainName, Endpoint, Pod};
+use weave_policy_engine::{PolicyHandle, denied_by};
 use weave_proto::PeerName;
 use weave_proto::ipv6::to_ipv4;
 use weave_proto::peer::flows::MAX_ADDRESSES;

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use weave_control_plane::NodeSnapshot;
-use weave_node::policy::ContainerNames;
 use weave_policy::{ClusterState, Node, ObjectName, Pod};
+use weave_policy_engine::ContainerNames;
 use weave_proto::peer::labels::LabelledContainer;
 use weave_proto::{Cidr, Ipv6Range, PeerName};
 

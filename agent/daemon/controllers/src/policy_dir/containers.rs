@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weave_node::policy::RemovedContainers;
+use weave_policy_engine::RemovedContainers;
 use weave_proto::PeerName;
 use weave_proto::identity::IdentityTable;
 use weave_proto::local::cni::AttachmentKey;

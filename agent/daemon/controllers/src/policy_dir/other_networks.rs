@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_kernel::KernelError;
-use weave_node::policy::PolicyHandle;
 use weave_policy::{
     Action, ClusterState, Compiler, Direction, ObjectName, Peer, Pod, Policy, Tier, ingress_denials,
     restricts_port,
 };
+use weave_policy_engine::PolicyHandle;
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_status::answers::policies::PublishedPort;
 

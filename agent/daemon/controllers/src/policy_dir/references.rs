@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Notify};
-use weave_node::policy::PolicyHandle;
 use weave_policy::{
     ClusterState, Direction, Endpoint, HOST_NAME_LABEL, Node, ObjectName, PEER_LABEL, Peer, Pod, Policy,
 };
+use weave_policy_engine::PolicyHandle;
 use weave_proto::identity::DEFAULT_NAMESPACE;
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_state_files::data_dir::{DataFile, json};

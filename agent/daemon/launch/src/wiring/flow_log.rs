@@ -1,7 +1,7 @@
 //! Starts the tasks of the flow log.
 
 use weave_controllers::flow_log::{FlowLogHandle, FlowLogger, LocalEnds, Namer};
-use weave_node::policy::PolicyHandle;
+use weave_policy_engine::PolicyHandle;
 use weave_reporting::notes::ProblemKind;
 use weave_settings::Settings;
 use weave_state_files::data_dir;

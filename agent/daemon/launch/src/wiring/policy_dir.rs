@@ -9,7 +9,7 @@ use weave_controllers::exits::ExitsHandle;
 use weave_controllers::identity::UpdateRequests;
 use weave_controllers::policy_dir::{Folder, MeshPolicies, PeerPolicies, PolicyDir};
 use weave_dns::ServiceRegistry;
-use weave_node::policy::PolicyHandle;
+use weave_policy_engine::PolicyHandle;
 use weave_proto::peer::members::PolicyBundle;
 use weave_settings::Settings;
 use weave_state_files::data_dir::{FOLDER_POLICIES, POLICY_REFERENCES};

@@ -4,9 +4,9 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result};
 use tokio::sync::mpsc;
-use weave_node::policy::table::PolicyTable;
-use weave_node::policy::{self, PolicyEngine, PolicyHandle};
 use weave_policy::Change;
+use weave_policy_engine::table::PolicyTable;
+use weave_policy_engine::{PolicyEngine, PolicyHandle};
 use weave_proto::peer::PodAddress;
 use weave_settings::Settings;
 use weave_state_files::data_dir::{ENFORCED_POLICIES, FOLDER_POLICIES, RESOLUTIONS};
@@ -75,7 +75,7 @@ impl Wiring {
         let (sender, changes) = mpsc::channel(POLICY_CHANGES);
         let PodChannels { announced, new_pods } = pods;
         let (notes, routing_rules) = (self.notes.clone(), self.node.policy_rules());
-        let inputs = policy::Inputs { changes, announced, new_pods, notes, routing_rules };
+        let inputs = weave_policy_engine::Inputs { changes, announced, new_pods, notes, routing_rules };
         let (mut engine, handle) =
             PolicyEngine::new(&self.paths.data_dir, self.paths.names, inputs).context(NO_ACCESS)?;
         if !settings.kubernetes.kubernetes && !settings.has_container_policies() {

@@ -8,7 +8,7 @@ use weave_controllers::directory::{
     DirectoryAdapter, DnsParts, dns_network, follow, follow_node_names, multicast_remotes, ping_lost_nodes,
 };
 use weave_dns::{NameRegistry, NodeNames, Server, ServerInputs, ServiceRegistry, Zone};
-use weave_node::multicast::{self, Members, Multicast};
+use weave_multicast::{Members, Multicast};
 use weave_settings::Settings;
 
 use super::Wiring;
@@ -38,7 +38,7 @@ impl Wiring {
         if settings.network.multicast {
             adapter.members = Some(self.spawn_multicast());
         } else {
-            multicast::remove_device().context("cannot switch multicast off")?;
+            weave_multicast::remove_device().context("cannot switch multicast off")?;
         }
 
         let publishing = adapter.clone().publish(self.inputs.clone());

@@ -16,7 +16,7 @@ use weave_controllers::identity::ContainerUpdates;
 use weave_controllers::membership::locked::MemberCommands;
 use weave_dns::ServiceRegistry;
 use weave_node::host_ports::{HostPortTable, Precedence};
-use weave_node::policy::PolicyHandle;
+use weave_policy_engine::PolicyHandle;
 use weave_settings::Settings;
 
 use super::membership::FollowerParts;

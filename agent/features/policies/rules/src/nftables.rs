@@ -1,7 +1,7 @@
 //! Translates a [`Ruleset`] into the nftables table `inet weave_policy`.
 //!
 //! The table has *fixed* sets and chains, whose names are constants here, and the *compiled* ones of the
-//! ruleset, whose names are hashes. `golden.nft` in the agent's module `policy::table` has an example, as
+//! ruleset, whose names are hashes. `golden.nft` in the policy engine's module `table` has an example, as
 //! `nft list` shows it. With multicast, a second table repeats the compiled ones for the frames of the bridge
 //! (`multicast.rs`). This module has the fixed sets, and assembles both tables. `chains.rs` has the fixed
 //! chains.

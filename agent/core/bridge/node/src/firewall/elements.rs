@@ -21,9 +21,9 @@ pub const TABLE_FAMILIES: [TableFamily; 2] = [TableFamily::Inet, TableFamily::Br
 /// The prefix of the names of the VXLAN and TUN devices.
 pub(super) const TUNNEL_PREFIX: &str = "weave-";
 /// The type of a frame that carries an IPv4 packet (RFC 894).
-pub(crate) const IPV4: [u8; 2] = [8, 0];
+pub const IPV4: [u8; 2] = [8, 0];
 /// The type of a frame that carries an IPv6 packet (RFC 2464).
-pub(crate) const IPV6: [u8; 2] = [0x86, 0xdd];
+pub const IPV6: [u8; 2] = [0x86, 0xdd];
 
 /// The length of a device's name in a key (`IFNAMSIZ`).
 const NAME_LEN: usize = 16;

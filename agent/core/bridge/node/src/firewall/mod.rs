@@ -2,7 +2,7 @@
 //! ports.
 //!
 //! This module reads and writes only these two tables, with the exceptions in `accept_rules`, `transit` and
-//! `hook_counters`. Network policies have their own table ([`crate::policy::table`]).
+//! `hook_counters`. Network policies have their own table, in `weave-policy-engine`.
 //!
 //! # Skeleton and elements
 //!

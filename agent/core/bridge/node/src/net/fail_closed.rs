@@ -53,12 +53,13 @@ impl Protection {
 
 /// The addresses to which a [`Protection`] applies. The default has none.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct Protected {
-    pub(crate) names: &'static Names,
+pub struct Protected {
+    /// The names of the bridge and its ports.
+    pub names: &'static Names,
     /// One for each family that pods have.
-    pub(crate) pod_cidrs: Vec<Cidr>,
+    pub pod_cidrs: Vec<Cidr>,
     /// Single pods for policies, and the pod CIDRs for a closed node.
-    pub(crate) addresses: BTreeSet<Cidr>,
+    pub addresses: BTreeSet<Cidr>,
 }
 
 /// The routing rules and tables of one [`Protection`]. Its copies share them.
@@ -108,7 +109,7 @@ impl FailClosed {
     }
 
     /// Stops protecting the addresses that `next` lacks.
-    pub(crate) fn narrow(&self, next: &Protected) {
+    pub fn narrow(&self, next: &Protected) {
         let mut state = lock(&self.0);
         if state.desired.as_ref().is_some_and(|desired| desired.addresses.is_subset(&next.addresses)) {
             return;
@@ -122,7 +123,7 @@ impl FailClosed {
     }
 
     /// Protects exactly these addresses.
-    pub(crate) fn set(&self, protected: Protected) {
+    pub fn set(&self, protected: Protected) {
         let mut state = lock(&self.0);
         if state.desired.as_ref() != Some(&protected) {
             state.desired = Some(protected);

@@ -160,8 +160,8 @@ impl ForeignFirewalls {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::net::lab::{Host, lab, spec};
     use crate::net::sysctl::{self, Sysctls};
-    use crate::net::tests::lab::{Host, lab, spec};
 
     #[test]
     #[ignore = "needs root: make test"]

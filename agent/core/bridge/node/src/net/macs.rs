@@ -110,7 +110,7 @@ impl ChosenMacs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::tests::lab::port;
+    use crate::net::lab::port;
 
     const FREE: Mac = Mac([2, 0, 0, 0, 0, 0x11]);
     const OF_NODE: Mac = Mac([2, 0, 0, 0, 0, 0x22]);

@@ -225,7 +225,7 @@ fn with_bridge_mode(
 /// Outer UDP checksums are on. The sender computes them with little extra work from the checksum of the inner
 /// packet. The receiver merges segments (GRO) only if the checksum is verified. Over IPv6, packets without a
 /// checksum are dropped by default.
-pub(crate) fn vxlan(names: &Names, name: &str, id: u32) -> LinkMessageBuilder<LinkVxlan> {
+pub fn vxlan(names: &Names, name: &str, id: u32) -> LinkMessageBuilder<LinkVxlan> {
     LinkVxlan::new(name, id).port(names.vxlan_port).learning(false).udp_csum(true).tos(TOS_INHERIT)
 }
 
@@ -288,7 +288,7 @@ fn enslave(port: Port, bridge: u32) -> Vec<u8> {
 }
 
 /// Returns the attribute that keeps the kernel from giving a device IPv6 addresses.
-pub(crate) fn no_ipv6_addresses() -> LinkAttribute {
+pub fn no_ipv6_addresses() -> LinkAttribute {
     let mode = AfSpecInet6::AddrGenMode(In6AddrGenMode::None);
     LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(vec![mode])])
 }
@@ -401,7 +401,7 @@ fn neighbour(index: u32, address: IpAddr, mac: Option<Mac>) -> NeighbourMessage 
 }
 
 /// Describes a forwarding entry of a VXLAN device, by which frames to `mac` go to `underlay`.
-pub(crate) fn tunnel(index: u32, mac: Mac, underlay: Option<IpAddr>) -> NeighbourMessage {
+pub fn tunnel(index: u32, mac: Mac, underlay: Option<IpAddr>) -> NeighbourMessage {
     let mut message = bridge_entry(index, mac);
     message.header.state = NeighbourState::Permanent;
     message.header.flags = NeighbourFlags::Own;

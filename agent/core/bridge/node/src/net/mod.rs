@@ -35,6 +35,8 @@
 pub mod damaged_packets;
 pub mod exits;
 pub mod ipv6;
+#[cfg(any(test, feature = "testing"))]
+pub mod lab;
 pub mod mtu;
 pub mod observe;
 pub mod offload;
@@ -55,7 +57,7 @@ mod forwarding;
 mod kernel;
 mod listings;
 mod macs;
-pub(crate) mod messages;
+mod messages;
 mod node;
 mod plan;
 mod pod_packet;
@@ -79,13 +81,14 @@ pub use channels::{BridgeState, NodeHealth};
 pub use devices::{device_names, missing_devices};
 pub use error::{NetError, Problem};
 pub use fail_closed::FailClosed;
-pub(crate) use fail_closed::Protected;
+pub use fail_closed::Protected;
 pub use forwarding::FirewallSnapshot;
+pub use messages::{no_ipv6_addresses, tunnel, vxlan};
 pub use node::{NodeNetwork, NodeSettings};
-pub(crate) use pods::Pods;
+pub use pods::Pods;
 pub use vxlan_usage::VxlanUsage;
 pub use watch::UnderlayWatch;
-pub(crate) use watch::{FirewallWatch, GroupWatch};
+pub use watch::{FirewallWatch, GroupWatch};
 
 #[cfg(test)]
-pub(crate) mod tests;
+mod tests;

@@ -15,10 +15,10 @@ use weave_kernel::{KernelError, Netlink};
 use weave_nftables::IpFamily;
 use weave_proto::{Cidr, Names};
 
-pub(crate) use self::devices::device_by_name;
+pub use self::devices::device_by_name;
 pub(super) use self::devices::names_by_index;
 pub use self::devices::{ObservedDevice, PortFlags, Shape, Snooping, devices};
-pub(crate) use self::neighbours::tunnels;
+pub use self::neighbours::tunnels;
 use self::neighbours::{Neighbour, neighbours, port_macs};
 pub(super) use self::routes::{RouteAttributes, own_routes};
 use super::listings;

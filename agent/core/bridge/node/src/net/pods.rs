@@ -17,7 +17,7 @@ const DETACHED_LIFETIME: Duration = Duration::from_secs(60);
 
 /// The pods, by host interface.
 #[derive(Debug, Default)]
-pub(crate) struct Pods {
+pub struct Pods {
     /// The pods of the newest spec.
     listed: BTreeMap<String, PodPort>,
     /// The pods that were attached, until a spec lists them.
@@ -28,7 +28,7 @@ pub(crate) struct Pods {
 
 impl Pods {
     /// Sets the pods of a new spec.
-    pub(crate) fn set_listed(&mut self, pods: &[PodPort], now: Instant) {
+    pub fn set_listed(&mut self, pods: &[PodPort], now: Instant) {
         let listed = pods.iter().map(|pod| (pod.host_interface.clone(), pod.clone())).collect();
         let before = std::mem::replace(&mut self.listed, listed);
         // If the previous spec listed a pod and this one does not, the specs have caught up with its detaching.
@@ -43,13 +43,14 @@ impl Pods {
         self.detached.retain(|port, time| self.listed.contains_key(port) || now < *time + DETACHED_LIFETIME);
     }
 
-    pub(crate) fn attach(&mut self, pod: &PodPort) {
+    /// Adds a pod that the CNI server has attached.
+    pub fn attach(&mut self, pod: &PodPort) {
         self.detached.remove(&pod.host_interface);
         self.attached.insert(pod.host_interface.clone(), pod.clone());
     }
 
     /// Detaches the pod with this host interface. Returns it if the node had it.
-    pub(crate) fn detach(&mut self, port: &str, now: Instant) -> Option<PodPort> {
+    pub fn detach(&mut self, port: &str, now: Instant) -> Option<PodPort> {
         let was_detached = self.detached.insert(port.to_owned(), now).is_some();
         self.expire_detached(now);
         // A pod that was detached before is gone already, although a spec may still list it.
@@ -58,14 +59,14 @@ impl Pods {
     }
 
     /// Returns the present pod with this host interface.
-    pub(crate) fn get(&self, port: &str) -> Option<&PodPort> {
+    pub fn get(&self, port: &str) -> Option<&PodPort> {
         self.attached
             .get(port)
             .or_else(|| self.listed.get(port).filter(|_| !self.detached.contains_key(port)))
     }
 
     /// Returns the present pod with this address. Of several, that is the last of [`Self::current`].
-    pub(crate) fn at(&self, address: IpAddr) -> Option<&PodPort> {
+    pub fn at(&self, address: IpAddr) -> Option<&PodPort> {
         let candidates =
             self.listed.values().chain(self.attached.values()).filter(|pod| pod.address == address);
         candidates
@@ -74,13 +75,13 @@ impl Pods {
     }
 
     /// Returns the number of present pods, or a little more while specs and requests disagree.
-    pub(crate) fn max_count(&self) -> usize {
+    pub fn max_count(&self) -> usize {
         let detached = self.detached.keys().filter(|port| self.listed.contains_key(*port)).count();
         self.listed.len() - detached + self.attached.len()
     }
 
     /// Returns the pods that the node has now.
-    pub(crate) fn current(&self) -> Vec<PodPort> {
+    pub fn current(&self) -> Vec<PodPort> {
         let listed = self.listed.iter().filter(|(port, _)| !self.detached.contains_key(*port));
         let mut pods: BTreeMap<_, _> = listed.collect();
         pods.extend(&self.attached);

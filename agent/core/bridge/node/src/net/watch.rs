@@ -18,9 +18,9 @@ mod subscription;
 mod underlay;
 mod uplinks;
 
-pub(crate) use self::firewall::FirewallWatch;
+pub use self::firewall::FirewallWatch;
 pub(super) use self::firewall::ForeignRuleWatch;
-pub(crate) use self::groups::GroupWatch;
+pub use self::groups::GroupWatch;
 pub(super) use self::ports::{ChangedDevice, PortEvents};
 pub(super) use self::routes::{Changed, RouteWatch, WatchFilter};
 pub use self::underlay::UnderlayWatch;

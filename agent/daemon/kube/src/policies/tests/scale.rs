@@ -12,7 +12,7 @@ use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 use weave_lab::TempNetns;
-use weave_node::policy::{Inputs, PolicyEngine};
+use weave_policy_engine::{Inputs, PolicyEngine};
 use weave_proto::local::cni::PodPort;
 
 use super::*;

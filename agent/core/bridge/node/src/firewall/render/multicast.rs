@@ -1,4 +1,4 @@
-//! The rules that `--multicast` adds to both tables. [`crate::multicast`] shows the way of a packet.
+//! The rules that `--multicast` adds to both tables. The crate `weave-multicast` shows the way of a packet.
 //!
 //! A *group* is a multicast address. *Queries* and *reports* are the IGMP and MLD messages that ask for and
 //! announce membership. `weave-mc` is the VXLAN device, a port of the bridge, that carries multicast between

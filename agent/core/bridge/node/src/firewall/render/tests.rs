@@ -7,7 +7,7 @@ use weave_proto::local::cni::PodPort;
 
 use super::*;
 use crate::firewall::desired;
-use crate::net::tests::lab;
+use crate::net::lab;
 use crate::spec::{Exposure, HostOptions, KeptClients, NodeSpec, PeerSpec};
 
 pub(crate) fn spec() -> NodeSpec {

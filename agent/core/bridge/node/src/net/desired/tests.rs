@@ -1,5 +1,5 @@
 use super::*;
-use crate::net::tests::lab::{self, cidr, ip, name};
+use crate::net::lab::{self, cidr, ip, name};
 use crate::net::validate::check_port_name;
 use weave_proto::local::cni::PodPort;
 use weave_proto::names::USUAL;

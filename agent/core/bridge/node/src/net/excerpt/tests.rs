@@ -1,7 +1,7 @@
 use super::*;
 use crate::net::desired::desired;
+use crate::net::lab::{cidr, ip, name, port, route_to, spec};
 use crate::net::plan::plan_update;
-use crate::net::tests::lab::{cidr, ip, name, port, route_to, spec};
 use crate::spec::Exposure;
 
 /// Returns peers of which some share a name, an address or a range, and some are invalid.

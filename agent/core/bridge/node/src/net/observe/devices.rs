@@ -115,7 +115,7 @@ pub(in crate::net) fn names_by_index(devices: &BTreeMap<String, ObservedDevice>)
 }
 
 /// Returns the device with this name. `None` if there is none.
-pub(crate) fn device_by_name(netlink: &Netlink, name: &str) -> Result<Option<ObservedDevice>, KernelError> {
+pub fn device_by_name(netlink: &Netlink, name: &str) -> Result<Option<ObservedDevice>, KernelError> {
     Ok(netlink.device(name)?.as_ref().and_then(parse_device).map(|(_, device)| device))
 }
 

@@ -75,7 +75,7 @@ fn neighbour_address(address: &NeighbourAddress) -> Option<IpAddr> {
 }
 
 /// Lists the forwarding entries of the VXLAN device with this index.
-pub(crate) fn tunnels(netlink: &Netlink, index: u32) -> Result<Vec<(Mac, IpAddr)>, KernelError> {
+pub fn tunnels(netlink: &Netlink, index: u32) -> Result<Vec<(Mac, IpAddr)>, KernelError> {
     netlink.list_with("tunnel forwarding entries", listings::list_tunnels(index), |kind, payload| {
         let message = decode_neighbour(kind, payload)?;
         if message.header.ifindex != index {

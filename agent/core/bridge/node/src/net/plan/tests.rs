@@ -5,8 +5,8 @@ use weave_proto::names::USUAL;
 
 use super::*;
 use crate::net::desired::desired;
+use crate::net::lab::{self, cidr, ip, name};
 use crate::net::observe::ObservedDevice;
-use crate::net::tests::lab::{self, cidr, ip, name};
 use crate::spec::{NodeSpec, PeerSpec};
 
 fn key(text: &str) -> RouteKey {

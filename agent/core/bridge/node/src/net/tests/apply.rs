@@ -1,4 +1,4 @@
-use super::lab::*;
+use crate::net::lab::*;
 
 #[test]
 #[ignore = "needs root: make test"]

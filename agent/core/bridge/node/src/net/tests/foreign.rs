@@ -5,8 +5,8 @@ use weave_lab::wait::ensure_at_most;
 use weave_nftables::IpFamily;
 use weave_proto::names::USUAL;
 
-use super::lab::*;
 use crate::firewall::foreign::{self, ForeignChain};
+use crate::net::lab::*;
 use crate::net::{NodeNetwork, reset};
 use crate::spec::{ForwardAccept, NodeSpec};
 

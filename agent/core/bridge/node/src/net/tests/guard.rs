@@ -1,7 +1,7 @@
 use std::time::Instant;
 
-use super::lab::*;
 use crate::firewall::DropReason::{self, *};
+use crate::net::lab::*;
 use crate::net::{NetError, NodeNetwork};
 
 /// A host with two pods, 10.33.0.2 (the attacker) and 10.33.0.3.

@@ -7,8 +7,8 @@ use etherparse::{Icmpv4Type, Ipv4Header, PacketBuilder};
 use rustix::net::{AddressFamily, SendFlags, SocketType, ipproto};
 use weave_lab::wait::deadline;
 
-use super::lab::*;
 use crate::firewall::DropReason;
+use crate::net::lab::*;
 
 const TOO_BIG: (u8, u8) = (3, 4);
 /// The MTU that the errors name. Some kernels learn none below 1280 bytes.
@@ -81,7 +81,7 @@ fn errors_about_packets_of_others_are_dropped() {
 fn errors_about_own_packets_arrive_also_through_services() {
     let _lab = lab();
     let Pair { one: (host, node, pod), two: (other, _other_node, other_pod) } = pair();
-    let neighbour = super::lab::pod(&host, &node, &port("vethwetwo", "10.33.0.3"));
+    let neighbour = crate::net::lab::pod(&host, &node, &port("vethwetwo", "10.33.0.3"));
     host.shell(
         "nft 'table ip proxy { chain prerouting { type nat hook prerouting priority -100; udp dport 80 dnat to 10.33.0.2:9; }; }'",
     );

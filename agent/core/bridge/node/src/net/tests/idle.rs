@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use super::lab::*;
+use crate::net::lab::*;
 
 /// The measurement lasts for four periodic checks.
 const PERIOD: Duration = Duration::from_secs(4);

@@ -3,7 +3,7 @@
 use weave_kernel::names::{BRIDGE_MAC, Mac};
 use weave_proto::names::USUAL;
 
-use super::lab::*;
+use crate::net::lab::*;
 use crate::net::{mtu, overlap, own, reset};
 use crate::spec::NodeSpec;
 

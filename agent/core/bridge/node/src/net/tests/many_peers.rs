@@ -2,8 +2,8 @@ use std::net::Ipv4Addr;
 
 use weave_proto::{Cidr, PeerName};
 
-use super::lab::*;
 use crate::net::desired::desired as state;
+use crate::net::lab::*;
 use crate::net::plan::plan_update;
 use crate::net::{NodeNetwork, excerpt};
 use crate::spec::{NodeSpec, PeerSpec};

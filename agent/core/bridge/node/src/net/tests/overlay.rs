@@ -5,7 +5,7 @@ use weave_kernel::sys;
 use weave_lab::wait::deadline;
 use weave_proto::local::status::PeerTraffic;
 
-use super::lab::*;
+use crate::net::lab::*;
 use crate::spec::{KeptClients, PeerSpec};
 
 #[test]

@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 use weave_kernel::Netlink;
 use weave_lab::wait::ensure_at_most;
 
-use super::lab::*;
 use crate::firewall;
 use crate::net::desired;
 use crate::net::kernel::Kernel;
+use crate::net::lab::*;
 use crate::net::observe::Scope;
 use crate::net::plan::plan;
 use crate::net::sysctl::{self, Sysctls};

@@ -1,7 +1,7 @@
 //! Tests Services with rules like those of kube-proxy: destination translation at priority -100, masquerading at 100.
 
-use super::lab::*;
 use crate::firewall::DropReason;
+use crate::net::lab::*;
 use crate::spec::NodeSpec;
 
 /// Adds a Service with cluster IP 10.96.0.1:80 and node port 30080, which lead to `backend`.

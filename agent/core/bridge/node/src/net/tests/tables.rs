@@ -5,8 +5,8 @@ use rustix::io::Errno;
 use weave_kernel::{Netlink, errno};
 use weave_nftables::{Batch, Object, TableFamily, attributes, kind};
 
-use super::lab::*;
 use crate::firewall::{self, ObservedRuleset, observe};
+use crate::net::lab::*;
 
 /// Runs `load` in a new namespace, and returns the tables that it created.
 fn loaded(load: impl FnOnce(&Host)) -> ObservedRuleset {

@@ -22,7 +22,7 @@ const CHAIN_OR_SET_NAME: u16 = NFTA_RULE_CHAIN;
 const SUBSYSTEM_MASK: u16 = 0xff00;
 
 /// Waits until another program changes the agent's nftables tables of one name.
-pub(crate) struct FirewallWatch {
+pub struct FirewallWatch {
     subscription: Subscription,
     table: &'static str,
     /// The port number of the socket by which the agent changes its tables.
@@ -31,13 +31,13 @@ pub(crate) struct FirewallWatch {
 
 impl FirewallWatch {
     /// `own` is the socket by which the agent changes its tables. Must be called in a tokio runtime.
-    pub(crate) fn open(table: &'static str, own: &Netlink) -> Result<Self, KernelError> {
+    pub fn open(table: &'static str, own: &Netlink) -> Result<Self, KernelError> {
         let subscription = Subscription::open(NETLINK_NETFILTER, &[NFNLGRP_NFTABLES])?;
         Ok(Self { subscription, table, own_port: own.port()? })
     }
 
     /// Waits until another program has changed the tables, or notifications were lost.
-    pub(crate) async fn changed(&mut self) {
+    pub async fn changed(&mut self) {
         self.subscription
             .wait_for(|header, payload| is_foreign_change(self.table, self.own_port, header, payload))
             .await;

@@ -9,7 +9,7 @@ use weave_proto::local::cni::PodPort;
 use weave_proto::names::USUAL;
 
 use super::*;
-use crate::net::tests::lab::{Host, lab, until, until_noticed};
+use weave_node::net::lab::{Host, lab, until, until_noticed};
 
 const POD: Ipv4Addr = Ipv4Addr::new(10, 32, 0, 7);
 

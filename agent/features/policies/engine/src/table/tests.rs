@@ -14,8 +14,8 @@ use weave_policy::{
 use weave_proto::names::USUAL;
 
 use super::*;
-use crate::net::tests::lab::*;
-use crate::policy::cut::{CutCounts, cut_forbidden};
+use crate::cut::{CutCounts, cut_forbidden};
+use weave_node::net::lab::*;
 
 mod random;
 
@@ -309,7 +309,7 @@ fn reset_removes_the_table() {
     let _lab = lab();
     let network = network();
     network.table().apply(&isolated()).unwrap();
-    let report = network.router.inside(|| crate::net::reset::reset(&USUAL)).unwrap();
+    let report = network.router.inside(|| weave_node::net::reset::reset(&USUAL)).unwrap();
     assert_eq!(report.removed, ["nftables table inet weave_policy"]);
     assert!(!network.router.succeeds("nft list table inet weave_policy"));
 }

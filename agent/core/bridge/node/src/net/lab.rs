@@ -1,4 +1,12 @@
-//! Hosts and pods as network namespaces, for the tests.
+//! Hosts and pods as network namespaces, for the tests of this crate and of the policy engine.
+
+#![allow(
+    missing_docs,
+    clippy::unwrap_used,
+    clippy::expect_used,
+    clippy::new_without_default,
+    reason = "only tests use this module"
+)]
 
 use std::fmt::{Debug, Write as _};
 use std::io::{BufRead, BufReader, ErrorKind, Read};
@@ -10,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use weave_kernel::names::BRIDGE_MAC;
 use weave_lab::TempNetns;
-pub(crate) use weave_lab::until;
+pub use weave_lab::until;
 use weave_lab::wait::{deadline, ensure_at_most};
 use weave_os::sync::lock;
 use weave_proto::local::cni::PodPort;
@@ -19,7 +27,7 @@ use weave_proto::{Cidr, PeerName};
 use crate::net::{NetError, NodeNetwork, NodeSettings};
 use crate::spec::{HostOptions, NodeSpec, PeerSpec};
 
-pub(crate) const UNIVERSE: &str = "10.32.0.0/12";
+pub const UNIVERSE: &str = "10.32.0.0/12";
 
 /// How long a test waits for a packet that must not arrive. The kernel delivers packets while it sends them.
 const SILENCE: Duration = Duration::from_secs(1);
@@ -29,14 +37,14 @@ const MARKER_PORT: u16 = 9;
 static ONE_TEST_AT_A_TIME: Mutex<()> = Mutex::new(());
 
 /// Waits until no other test uses namespaces.
-pub(crate) fn lab() -> MutexGuard<'static, ()> {
+pub fn lab() -> MutexGuard<'static, ()> {
     lock(&ONE_TEST_AT_A_TIME)
 }
 
 /// Like [`until`], for a change that the agent must notice by itself. The limit is shorter than the intervals of the agent's
 /// periodic repairs, which would hide a missed change. Only for timed tests.
 #[track_caller]
-pub(crate) fn until_noticed<T: Debug>(
+pub fn until_noticed<T: Debug>(
     expected: &str,
     observe: impl FnMut() -> T,
     is_expected: impl FnMut(&T) -> bool,
@@ -48,7 +56,7 @@ pub(crate) fn until_noticed<T: Debug>(
 
 /// What has happened to an ICMP echo request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Ping {
+pub enum Ping {
     Reply,
     /// The sender has received an ICMP error, or has no route.
     Refused,
@@ -56,7 +64,7 @@ pub(crate) enum Ping {
 }
 
 /// A node or a pod.
-pub(crate) struct Host(TempNetns);
+pub struct Host(TempNetns);
 
 impl std::ops::Deref for Host {
     type Target = TempNetns;
@@ -67,19 +75,19 @@ impl std::ops::Deref for Host {
 }
 
 impl Host {
-    pub(crate) fn new() -> Self {
+    pub fn new() -> Self {
         Self(TempNetns::new())
     }
 
     /// Sends an echo request that should get a reply, and returns whether it does. `arguments` are an address and options of `ping`.
     #[track_caller]
-    pub(crate) fn ping(&self, arguments: &str) -> bool {
+    pub fn ping(&self, arguments: &str) -> bool {
         self.ping_once(deadline(), arguments) == Ping::Reply
     }
 
     /// Sends an echo request that may get no reply.
     #[track_caller]
-    pub(crate) fn try_ping(&self, arguments: &str) -> Ping {
+    pub fn try_ping(&self, arguments: &str) -> Ping {
         self.ping_once(SILENCE, arguments)
     }
 
@@ -98,12 +106,12 @@ impl Host {
         }
     }
 
-    pub(crate) fn node(&self) -> NodeNetwork {
+    pub fn node(&self) -> NodeNetwork {
         self.inside(|| NodeNetwork::start(NodeSettings::default())).unwrap()
     }
 
     /// Returns all network state that the agent can change, as text.
-    pub(crate) fn snapshot(&self) -> String {
+    pub fn snapshot(&self) -> String {
         let mut text = String::new();
         for line in [
             "ip -d link show",
@@ -142,38 +150,38 @@ fn without_counters(text: &str) -> String {
 }
 
 /// Asserts that two snapshots are equal. The message has only the differences.
-pub(crate) fn assert_same(before: &str, after: &str) {
+pub fn assert_same(before: &str, after: &str) {
     if let Some(differences) = differences(before, after) {
         panic!("{differences}");
     }
 }
 
 /// Returns the lines in which two snapshots differ. `None` if they are equal.
-pub(crate) fn differences(before: &str, after: &str) -> Option<String> {
+pub fn differences(before: &str, after: &str) -> Option<String> {
     let missing: Vec<&str> =
         before.lines().filter(|line| !after.lines().any(|other| other == *line)).collect();
     let extra: Vec<&str> = after.lines().filter(|line| !before.lines().any(|other| other == *line)).collect();
     (before != after).then(|| format!("missing: {missing:#?}\nextra: {extra:#?}"))
 }
 
-pub(crate) fn block_on<T>(future: impl Future<Output = T>) -> T {
+pub fn block_on<T>(future: impl Future<Output = T>) -> T {
     tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(future)
 }
 
-pub(crate) fn name(number: u8) -> PeerName {
+pub fn name(number: u8) -> PeerName {
     PeerName::from_bits([0x7a, 0, 0, 0, 0, number])
 }
 
-pub(crate) fn cidr(text: &str) -> Cidr {
+pub fn cidr(text: &str) -> Cidr {
     text.parse().unwrap()
 }
 
-pub(crate) fn ip(text: &str) -> IpAddr {
+pub fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
 /// Returns the spec of node `number`, which owns 10.(32+number).0.0/16 and has the first address.
-pub(crate) fn spec(number: u8) -> NodeSpec {
+pub fn spec(number: u8) -> NodeSpec {
     NodeSpec {
         name: name(number),
         bridge_mac: BRIDGE_MAC,
@@ -191,7 +199,7 @@ pub(crate) fn spec(number: u8) -> NodeSpec {
 }
 
 /// Returns the route to node `number`, with the underlay address 192.168.77.number.
-pub(crate) fn route_to(number: u8) -> PeerSpec {
+pub fn route_to(number: u8) -> PeerSpec {
     PeerSpec {
         peer: name(number),
         underlay: Some(ip(&format!("192.168.77.{number}"))),
@@ -202,7 +210,7 @@ pub(crate) fn route_to(number: u8) -> PeerSpec {
     }
 }
 
-pub(crate) fn port(interface: &str, address: &str) -> PodPort {
+pub fn port(interface: &str, address: &str) -> PodPort {
     let last: Vec<u8> = match ip(address) {
         IpAddr::V4(v4) => v4.octets().to_vec(),
         IpAddr::V6(v6) => v6.octets()[12..].to_vec(),
@@ -216,23 +224,23 @@ pub(crate) fn port(interface: &str, address: &str) -> PodPort {
     }
 }
 
-pub(crate) fn mac_text(mac: [u8; 6]) -> String {
+pub fn mac_text(mac: [u8; 6]) -> String {
     weave_kernel::names::Mac(mac).to_string()
 }
 
 /// Applies a spec completely.
-pub(crate) fn apply(node: &NodeNetwork, spec: NodeSpec) {
+pub fn apply(node: &NodeNetwork, spec: NodeSpec) {
     try_apply(node, spec).unwrap();
 }
 
-pub(crate) fn try_apply(node: &NodeNetwork, spec: NodeSpec) -> Result<(), NetError> {
+pub fn try_apply(node: &NodeNetwork, spec: NodeSpec) -> Result<(), NetError> {
     node.set_spec(spec);
     block_on(node.wait_applied())
 }
 
 /// Creates a pod as the CNI plugin does: a namespace, a veth pair, an address, routes and the gateway's neighbour
 /// entry.
-pub(crate) fn pod(host: &Host, node: &NodeNetwork, pod: &PodPort) -> Host {
+pub fn pod(host: &Host, node: &NodeNetwork, pod: &PodPort) -> Host {
     let inside = Host::new();
     let bridge = node.bridge().unwrap();
     let (gateway, gateway_mac) = (bridge.address.unwrap(), bridge.bridge_mac);
@@ -249,7 +257,7 @@ pub(crate) fn pod(host: &Host, node: &NodeNetwork, pod: &PodPort) -> Host {
 }
 
 /// Creates two hosts with a veth pair as underlay, 192.168.77.1 and .2. Each is the other's default gateway.
-pub(crate) fn two_hosts() -> (Host, Host) {
+pub fn two_hosts() -> (Host, Host) {
     let (one, two) = (Host::new(), Host::new());
     one.run(&format!("ip link add up0 type veth peer name up0 netns {}", two.name()));
     for (host, own, other) in [(&one, 1, 2), (&two, 2, 1)] {
@@ -263,23 +271,23 @@ pub(crate) fn two_hosts() -> (Host, Host) {
 }
 
 /// Sets whether bridged packets pass the IP hooks of netfilter.
-pub(crate) fn bridge_netfilter(host: &Host, on: bool) {
+pub fn bridge_netfilter(host: &Host, on: bool) {
     host.shell(&format!("echo {} > /proc/sys/net/bridge/bridge-nf-call-iptables", u8::from(on)));
 }
 
 /// A running tcpdump.
-pub(crate) struct Capture {
+pub struct Capture {
     child: Child,
     packets: Arc<Mutex<String>>,
 }
 
 impl Capture {
-    pub(crate) fn start(host: &Host, interface: &str, filter: &str) -> Self {
+    pub fn start(host: &Host, interface: &str, filter: &str) -> Self {
         Self::with(host, &["-i", interface, &format!("({filter}) or udp dst port {MARKER_PORT}")])
     }
 
     /// Captures only incoming packets.
-    pub(crate) fn incoming(host: &Host, interface: &str) -> Self {
+    pub fn incoming(host: &Host, interface: &str) -> Self {
         Self::with(host, &["-i", interface, "-Q", "in"])
     }
 
@@ -306,7 +314,7 @@ impl Capture {
 
     /// Stops tcpdump and returns its output. To know that it has printed all earlier packets, this sends a marker from a host to
     /// an address behind the captured interface, and waits for it.
-    pub(crate) fn stop(self, from: &Host, to: &str) -> String {
+    pub fn stop(self, from: &Host, to: &str) -> String {
         from.udp(0).0.send_to(b".", (to, MARKER_PORT)).unwrap();
         let packets = lines_before(&self.packets, &format!("> {to}.{MARKER_PORT}:"));
         stop(self.child);
@@ -337,12 +345,12 @@ fn lines_before(output: &Mutex<String>, marker: &str) -> String {
 }
 
 /// Running `ip monitor` and `nft monitor`.
-pub(crate) struct Monitor {
+pub struct Monitor {
     children: Vec<(Child, Arc<Mutex<String>>)>,
 }
 
 impl Monitor {
-    pub(crate) fn start(host: &Host) -> Self {
+    pub fn start(host: &Host) -> Self {
         let start = |words: &[&str]| {
             let mut command = Command::new("ip");
             command.args(["netns", "exec", host.name()]).args(words);
@@ -368,7 +376,7 @@ impl Monitor {
     }
 
     /// Stops both and returns the events. Waits until they have reported a last change.
-    pub(crate) fn stop(self, host: &Host) -> String {
+    pub fn stop(self, host: &Host) -> String {
         host.run("ip route add 203.0.113.7/32 dev lo");
         host.run("nft add table ip nt-probe");
         let mut all = String::new();
@@ -389,12 +397,12 @@ fn stop(mut child: Child) {
 }
 
 /// Two connected nodes with one pod each: 10.33.0.2 and 10.34.0.2.
-pub(crate) struct Pair {
-    pub(crate) one: (Host, NodeNetwork, Host),
-    pub(crate) two: (Host, NodeNetwork, Host),
+pub struct Pair {
+    pub one: (Host, NodeNetwork, Host),
+    pub two: (Host, NodeNetwork, Host),
 }
 
-pub(crate) fn pair() -> Pair {
+pub fn pair() -> Pair {
     let (one, two) = two_hosts();
     let ready = |host: Host, own: u8, other: u8| {
         let node = host.node();
@@ -406,13 +414,13 @@ pub(crate) fn pair() -> Pair {
 }
 
 /// A TCP server that sends one line to each client.
-pub(crate) struct Server {
+pub struct Server {
     stop: Arc<std::sync::atomic::AtomicBool>,
     port: u16,
 }
 
 impl Server {
-    pub(crate) fn start(host: &Host, port: u16, line: &str) -> Self {
+    pub fn start(host: &Host, port: u16, line: &str) -> Self {
         let stop = Arc::new(std::sync::atomic::AtomicBool::new(false));
         let (stopped, line) = (Arc::clone(&stop), line.to_owned());
         host.inside(move || {
@@ -433,7 +441,7 @@ impl Server {
     }
 
     /// Stops the server on `host`.
-    pub(crate) fn stop(self, host: &Host) {
+    pub fn stop(self, host: &Host) {
         self.stop.store(true, Ordering::Relaxed);
         let port = self.port;
         let _refused = host.inside(move || std::net::TcpStream::connect(("127.0.0.1", port)).map(drop));
@@ -442,7 +450,7 @@ impl Server {
 
 /// Returns the reply of the server at an address.
 #[track_caller]
-pub(crate) fn ask(host: &Host, address: &str) -> String {
+pub fn ask(host: &Host, address: &str) -> String {
     let mut connection = connect(host, address, deadline()).expect(address);
     connection.set_read_timeout(Some(deadline())).unwrap();
     std::io::read_to_string(&mut connection).expect(address)
@@ -450,7 +458,7 @@ pub(crate) fn ask(host: &Host, address: &str) -> String {
 
 /// Asserts that a TCP connection to an address is neither accepted nor refused.
 #[track_caller]
-pub(crate) fn assert_connection_dropped(host: &Host, address: &str) {
+pub fn assert_connection_dropped(host: &Host, address: &str) {
     assert_eq!(connect(host, address, SILENCE).expect_err(address).kind(), ErrorKind::TimedOut, "{address}");
 }
 
@@ -460,10 +468,10 @@ fn connect(host: &Host, address: &str, wait: Duration) -> std::io::Result<std::n
 }
 
 /// A UDP socket in a namespace.
-pub(crate) struct Udp(std::net::UdpSocket);
+pub struct Udp(std::net::UdpSocket);
 
 impl Host {
-    pub(crate) fn udp(&self, port: u16) -> Udp {
+    pub fn udp(&self, port: u16) -> Udp {
         let socket = self.inside(move || std::net::UdpSocket::bind(("0.0.0.0", port))).unwrap();
         socket.set_read_timeout(Some(deadline())).unwrap();
         Udp(socket)
@@ -472,13 +480,13 @@ impl Host {
 
 impl Udp {
     /// Sends a request to the server's port at this address.
-    pub(crate) fn send_request(&self, server: &Self, address: &str) {
+    pub fn send_request(&self, server: &Self, address: &str) {
         self.0.send_to(b"?", (ip(address), server.0.local_addr().unwrap().port())).unwrap();
     }
 
     /// Asserts that a request to the server's port at this address and its reply arrive.
     #[track_caller]
-    pub(crate) fn assert_reaches(&self, server: &Self, address: &str) {
+    pub fn assert_reaches(&self, server: &Self, address: &str) {
         self.send_request(server, address);
         let (_, client) = server.0.recv_from(&mut [0]).expect("the request arrives");
         server.0.send_to(b"!", client).unwrap();
@@ -487,7 +495,7 @@ impl Udp {
 
     /// Asserts that no datagram arrives.
     #[track_caller]
-    pub(crate) fn assert_silent(&self) {
+    pub fn assert_silent(&self) {
         self.0.set_read_timeout(Some(SILENCE)).unwrap();
         assert_eq!(self.0.recv(&mut [0]).map_err(|error| error.kind()), Err(ErrorKind::WouldBlock));
         self.0.set_read_timeout(Some(deadline())).unwrap();

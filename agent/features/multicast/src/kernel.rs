@@ -14,9 +14,9 @@ use weave_nftables::{Message, attributes_of_type};
 use weave_proto::Names;
 
 use super::entries::ForwardingEntries;
-use crate::firewall::elements::{IPV4, IPV6};
-use crate::net::messages::{no_ipv6_addresses, tunnel, vxlan};
-use crate::net::observe::{self, ObservedDevice};
+use weave_node::firewall::elements::{IPV4, IPV6};
+use weave_node::net::observe::{self, ObservedDevice};
+use weave_node::net::{no_ipv6_addresses, tunnel, vxlan};
 
 /// The largest possible MTU. The bridge drops frames above a port's MTU, and running pods keep their MTU when
 /// the node's shrinks. With this value, their frames still fit.

@@ -12,7 +12,7 @@ use weave_os::sync::lock;
 use weave_policy::{Resolution, Resolutions, Ruleset};
 
 use super::clock::uptime;
-use crate::policy::table::{PolicyTable, TableUpdate};
+use crate::table::{PolicyTable, TableUpdate};
 
 /// A handle to the shared state. Its clones refer to the same.
 #[derive(Debug, Clone)]

@@ -9,8 +9,8 @@ use weave_reporting::notes::ProblemKind;
 
 use super::PolicyEngine;
 use super::handle::ATTACH_TIMEOUT;
-use crate::policy::denials::full_list_warning;
-use crate::policy::ipv6_gaps;
+use crate::denials::full_list_warning;
+use crate::ipv6_gaps;
 
 impl PolicyEngine {
     /// Reads the kernel's lists of denied connections, and updates the counters and the warnings about them.

@@ -50,7 +50,7 @@ use super::domains::{DomainOptions, Domains};
 use super::saved::{Changed, SavedState};
 use super::table::PolicyTable;
 use super::warnings::{Enforcement, UnknownPods};
-use crate::net::{FailClosed, FirewallWatch, Pods};
+use weave_node::net::{FailClosed, FirewallWatch, Pods};
 
 /// The pause between two searches for existing connections that the policies forbid. With many connections, a
 /// search takes long. It may use a tenth of a processor.

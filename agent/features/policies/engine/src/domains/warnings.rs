@@ -9,7 +9,7 @@ use weave_reporting::notes::HOW_TO_SET;
 use super::clock::uptime;
 use super::shared::ReaderError;
 use super::{Domains, ReaderState};
-use crate::policy::table::Denial;
+use crate::table::Denial;
 
 /// How many seconds the status reports an error of the reader, or a pod that has reached its limit.
 const WARNING_SECONDS: u64 = 120;
@@ -32,7 +32,7 @@ impl WarningPeriod {
 
 impl Domains {
     /// Searches the denied connections for a pod that gets its addresses where the agent does not see them.
-    pub(in crate::policy) fn handle_denials(&mut self, denials: &[Denial], compiler: &Compiler) {
+    pub(crate) fn handle_denials(&mut self, denials: &[Denial], compiler: &Compiler) {
         self.unanswered_pod = self.find_unanswered_pod(denials, compiler);
     }
 
@@ -53,7 +53,7 @@ impl Domains {
     }
 
     /// Returns the reasons for which pods may not reach the names that their policies allow.
-    pub(in crate::policy) fn warning(&self, compiler: &Compiler) -> Option<String> {
+    pub(crate) fn warning(&self, compiler: &Compiler) -> Option<String> {
         let period = WarningPeriod::ending_now();
         let warnings = [
             self.reader_warning(compiler),

@@ -19,13 +19,13 @@ use weave_proto::local::migration::{OldNetwork, OldNetworkKind};
 use weave_proto::routes::{ExitNode, Route};
 use weave_reporting::notes::Notes;
 
-use super::lab::*;
-use crate::host_ports::{HostPortTable, Precedence};
-use crate::policy::PacketHold;
-use crate::policy::table::PolicyTable;
-use crate::spec::{HostOptions, KeptClients, NodeSpec, RoutesSpec};
+use crate::PacketHold;
+use crate::table::PolicyTable;
+use weave_node::host_ports::{HostPortTable, Precedence};
+use weave_node::net::lab::*;
+use weave_node::spec::{HostOptions, KeptClients, NodeSpec, RoutesSpec};
 
-const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/net/tests/all_features.nft");
+const GOLDEN: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/tests/all_features.nft");
 const POD: Ipv4Addr = Ipv4Addr::new(10, 33, 0, 2);
 
 fn node_spec() -> NodeSpec {

@@ -18,8 +18,8 @@ use weave_nftables::{Batch, Element, IpFamily, TableFamily, address_from};
 use weave_policy::{Compiler, Connection, Direction, Opening, Protocol, Ruleset, nftables};
 use weave_proto::{Cidr, Ipv6Range, Names};
 
-use crate::firewall::elements::POLICY_TABLE;
-use crate::net::{FailClosed, FirewallWatch, Protected};
+use weave_node::firewall::elements::POLICY_TABLE;
+use weave_node::net::{FailClosed, FirewallWatch, Protected};
 
 #[cfg(test)]
 mod tests;

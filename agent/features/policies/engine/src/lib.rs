@@ -22,3 +22,6 @@ pub use engine::{EnforceError, Inputs, PolicyEngine, PolicyHandle};
 pub use gate::AttachGate;
 pub use hold::PacketHold;
 pub use table::Ipv6Transition;
+
+#[cfg(test)]
+mod tests;

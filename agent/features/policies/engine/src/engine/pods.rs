@@ -11,7 +11,7 @@ use weave_proto::local::cni::PodPort;
 use weave_proto::peer::PodAddress;
 
 use super::PolicyEngine;
-use crate::policy::saved::Changed;
+use crate::saved::Changed;
 
 impl PolicyEngine {
     /// Makes a new pod of this node known to the compiler and to the other nodes.

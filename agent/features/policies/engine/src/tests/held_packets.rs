@@ -7,8 +7,8 @@ use std::time::Duration;
 use weave_lab::wait::deadline;
 use weave_reporting::notes::Notes;
 
-use super::lab::*;
-use crate::policy::PacketHold;
+use crate::PacketHold;
+use weave_node::net::lab::*;
 
 /// Stands for the container. Packets on the loopback device pass the same hook as those from the bridge.
 const HELD_ADDRESS: &str = "127.0.0.2";

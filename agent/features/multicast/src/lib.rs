@@ -31,8 +31,8 @@ use weave_reporting::notes::{Notes, ProblemKind};
 use self::entries::ForwardingEntries;
 use self::limits::Excess;
 pub use self::limits::Members;
-use crate::net::observe::{ObservedDevice, Snooping};
-use crate::net::{GroupWatch, NodeNetwork, observe, reset};
+use weave_node::net::observe::{ObservedDevice, Snooping};
+use weave_node::net::{GroupWatch, NodeNetwork, observe, reset};
 
 /// How often the device and its entries are compared with the kernel's. Another program may have changed
 /// them.

@@ -17,9 +17,9 @@ use weave_reporting::notes::ProblemKind;
 
 use super::handle::EnforceError;
 use super::{PolicyEngine, VERIFY_INTERVAL};
-use crate::net::own;
-use crate::policy::cut::{CutCounts, cut_forbidden};
-use crate::policy::table::TableUpdate;
+use crate::cut::{CutCounts, cut_forbidden};
+use crate::table::TableUpdate;
+use weave_node::net::own;
 
 impl PolicyEngine {
     /// Restores the rules if another program has changed them. After an error, [`Self::apply`] tries again

@@ -16,6 +16,6 @@ pub(super) fn boot_id() -> String {
 }
 
 /// Returns when the node has booted, in seconds since 1970. That changes when the time of day is set.
-pub(in crate::policy) fn boot_time() -> u64 {
+pub(crate) fn boot_time() -> u64 {
     unix_time().saturating_sub(uptime())
 }

@@ -19,10 +19,10 @@ use weave_proto::Ipv6Range;
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::PolicyStatus;
 
-use crate::policy::containers::{ContainerNames, RemovedContainers};
-use crate::policy::domains::clock;
-use crate::policy::gate::AttachGate;
-use crate::policy::table::Ipv6Transition;
+use crate::containers::{ContainerNames, RemovedContainers};
+use crate::domains::clock;
+use crate::gate::AttachGate;
+use crate::table::Ipv6Transition;
 
 /// How long a new pod waits for its rules in total.
 pub(super) const ATTACH_TIMEOUT: Duration = Duration::from_secs(10);
