@@ -6,12 +6,7 @@
 
 pub mod attachment;
 pub mod directory;
-pub mod exits;
-pub mod flow_log;
-pub mod identity;
 pub mod membership;
 pub mod mesh_settings;
 pub mod migration;
 pub mod network;
-pub mod policy_dir;
-pub mod routes;

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 
 use tokio::sync::{mpsc, watch};
 use weave_cni_server::conflist::KubeletConflist;
+use weave_containers::OwnPods;
 use weave_controllers::attachment::standing::Membership;
-use weave_controllers::identity::OwnPods;
-use weave_controllers::routes::RouteFeed;
 use weave_event_loop::EventLoopHandle;
+use weave_exit_nodes::RouteFeed;
 use weave_policy::Change;
 use weave_policy_engine::PolicyHandle;
 use weave_proto::peer::ipam::Founding;

@@ -15,7 +15,7 @@ use weave_controllers::mesh_settings::published::PublishedSettings;
 use weave_controllers::mesh_settings::restart::Restart;
 use weave_controllers::mesh_settings::start::StartSettings;
 use weave_controllers::migration::old_network;
-use weave_controllers::policy_dir::Folder;
+use weave_host_policies::Folder;
 use weave_kernel::tun::open_clone_device;
 use weave_kube::Cluster;
 use weave_links::Secrets;

@@ -4,7 +4,7 @@
 //!   docker network create ── RequestPool, CreateNetwork ──> stores the options: all networks share the range of the agents
 //!   docker run ───────────── RequestAddress, CreateEndpoint, Join ──> weave_cni_server::endpoints
 //!   docker run --publish ─── ProgramExternalConnectivity ────────────> host ports of the endpoint
-//!                       <─── which container has this endpoint? ───── weave_controllers::identity::docker
+//!                       <─── which container has this endpoint? ───── weave_containers::docker
 //! ```
 //! The calls are those of libnetwork's `remote.md` and `ipam.md`. The drivers have local scope, so they need
 //! no swarm.
@@ -33,7 +33,7 @@ use tokio::net::UnixListener;
 use tokio::sync::{Mutex, Notify};
 use weave_cni_server::endpoints::EndpointInterface;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
-use weave_controllers::identity::docker::{DockerNetworks, NetworkOptions, describe_leaving};
+use weave_containers::docker::{DockerNetworks, NetworkOptions, describe_leaving};
 use weave_proto::Cidr;
 use weave_settings::DOCKER_SOCKET;
 

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::Value;
 use weave_cni_server::{BridgeInfo, IPV4_GROUPS};
-use weave_controllers::identity::docker::NetworkOptions;
+use weave_containers::docker::NetworkOptions;
 use weave_proto::Cidr;
 use weave_proto::ports::DNS_ADDRESS;
 use weave_settings::table::{IPV6_PREFIX, MULTICAST, Setting};

@@ -14,7 +14,7 @@ use anyhow::{Context as _, Result};
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use tokio::time::timeout;
-use weave_controllers::identity::docker::ListedContainer;
+use weave_containers::docker::ListedContainer;
 use weave_http_client::get_json;
 use weave_os::sync::lock;
 

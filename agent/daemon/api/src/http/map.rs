@@ -14,7 +14,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
-use weave_controllers::flow_log::MeshFlows;
+use weave_flow_collector::MeshFlows;
 use weave_flow_log::FlowReport;
 use weave_os::time::unix_time;
 use weave_proto::PeerName;

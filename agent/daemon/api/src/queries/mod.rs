@@ -25,13 +25,13 @@ use std::sync::{Arc, Mutex};
 
 use serde::Serialize;
 use tokio::sync::{mpsc, watch};
+use weave_containers::Identities;
 use weave_control_plane::{QueryId, QueryResult};
-use weave_controllers::exits::ExitsHandle;
-use weave_controllers::flow_log::{FlowLogHandle, LogAccess, shows_connections};
-use weave_controllers::identity::Identities;
 use weave_diagnose::check::Checker;
 use weave_diagnose::trace::Tracer;
 use weave_event_loop::{EventLoopHandle, MembersReceiver, QueryEvent};
+use weave_exit_nodes::ExitsHandle;
+use weave_flow_collector::{FlowLogHandle, LogAccess, shows_connections};
 use weave_links::MeshTrust;
 use weave_os::sync::lock;
 use weave_os::task::{self, Task};

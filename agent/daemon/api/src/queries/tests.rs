@@ -1,9 +1,9 @@
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use weave_controllers::routes::RouteFeed;
 use weave_diagnose::check::AskPeer;
 use weave_event_loop::Input;
+use weave_exit_nodes::RouteFeed;
 use weave_links::{MeshSecrets, Secrets};
 use weave_node::net::{NodeNetwork, NodeSettings};
 use weave_proto::PeerUid;

@@ -25,9 +25,9 @@ use weave_status::StatusReceiver;
 use weave_status::applied::AppliedHandle;
 
 use crate::attachment::standing::Membership;
-use crate::exits::ExitsHandle;
-use crate::flow_log::FlowLogHandle;
-use crate::identity::{ContainerUpdates, Identities, UpdateError};
+use weave_containers::{ContainerUpdates, Identities, UpdateError};
+use weave_exit_nodes::ExitsHandle;
+use weave_flow_collector::FlowLogHandle;
 
 /// How long an ADD waits for the bridge and its address. The allocator waits as long for an address.
 const BRIDGE_TIMEOUT: Duration = Duration::from_secs(10);

@@ -25,9 +25,9 @@ use weave_status::applied::{Applied, AppliedHandle};
 use super::published::PublishedSettings;
 use super::restart::{self, Restart};
 use super::start::StartSettings;
-use crate::identity::ContainerUpdates;
-use crate::policy_dir::{Interim, Joined, MeshPolicies};
-use crate::routes::RouteFeed;
+use weave_containers::ContainerUpdates;
+use weave_exit_nodes::RouteFeed;
+use weave_host_policies::{Interim, Joined, MeshPolicies};
 
 /// The shortest delay of a restart. The agent passes the list on meanwhile, and finishes the attachments that
 /// have begun.

@@ -36,9 +36,9 @@ use self::counters::Counters;
 use self::peers::{ENCRYPTION_OVERHEAD, derived_mtu, peer_specs, underlay_addresses};
 pub(crate) use self::status::pod_label;
 use super::ipv6::Ipv6Gate;
-use crate::exits::ExitsHandle;
-use crate::flow_log::FlowLogHandle;
-use crate::identity::Identities;
+use weave_containers::Identities;
+use weave_exit_nodes::ExitsHandle;
+use weave_flow_collector::FlowLogHandle;
 
 /// How often the kernel's counters are read. Prometheus usually reads them every 15 s.
 const COUNTERS_INTERVAL: Duration = Duration::from_secs(10);

@@ -1,6 +1,6 @@
 //! Starts the tasks of the flow log.
 
-use weave_controllers::flow_log::{FlowLogHandle, FlowLogger, LocalEnds, Namer};
+use weave_flow_collector::{FlowLogHandle, FlowLogger, LocalEnds, Namer};
 use weave_policy_engine::PolicyHandle;
 use weave_reporting::notes::ProblemKind;
 use weave_settings::Settings;

@@ -7,13 +7,11 @@ use anyhow::{Context as _, Result};
 use tokio::sync::{Notify, watch};
 use weave_api::docker::DockerPlugin;
 use weave_cni_server::Cni;
+use weave_containers::docker::{DockerNetworks, DockerWatch};
+use weave_containers::podman::PodmanWatch;
+use weave_containers::{Identities, IdentityTracker, UpdateRequests, abandoned, detached, keep_listings};
 use weave_control_plane::ControlPlane;
 use weave_controllers::attachment::adapters::{AllocatorAdapter, NodeAdapter};
-use weave_controllers::identity::docker::{DockerNetworks, DockerWatch};
-use weave_controllers::identity::podman::PodmanWatch;
-use weave_controllers::identity::{
-    Identities, IdentityTracker, UpdateRequests, abandoned, detached, keep_listings,
-};
 use weave_dns::{NameRegistry, ServiceRegistry};
 use weave_proto::local::status::AllocationStatus;
 use weave_proto::peer::labels::NodeLabels;

@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Mutex;
-use weave_controllers::identity::ContainerUpdates;
+use weave_containers::ContainerUpdates;
 use weave_controllers::membership::invitation::Inviter;
 use weave_controllers::membership::locked::{AdminKeyFile, MemberCommands, MembershipMonitor};
 use weave_controllers::mesh_settings::follower::ListFollower;
 use weave_controllers::mesh_settings::published::PublishedSettings;
 use weave_controllers::mesh_settings::restart::Restart;
 use weave_controllers::mesh_settings::start::StartSettings;
-use weave_controllers::policy_dir::MeshPolicies;
 use weave_dataplane::driver::TunnelError;
+use weave_host_policies::MeshPolicies;
 use weave_settings::Settings;
 use weave_state_files::data_dir::LOCKED;
 use weave_state_files::identity::Identity;

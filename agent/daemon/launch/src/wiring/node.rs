@@ -3,11 +3,11 @@
 
 use anyhow::{Context as _, Result};
 use tokio::sync::watch;
-use weave_controllers::exits::{ExitController, ExitsHandle};
 use weave_controllers::network::ipv6::Ipv6Gate;
 use weave_controllers::network::lost_replies;
 use weave_controllers::network::node_sync::{NodeConfig, NodeHandles, NodeSync};
 use weave_controllers::network::shared_limits::LimitWatch;
+use weave_exit_nodes::{ExitController, ExitsHandle};
 use weave_flow_cache::{CacheSettings, FlowCache};
 use weave_kernel::tun::Steering;
 use weave_node::net::own;

@@ -1,6 +1,6 @@
 //! Finds the routes with which the agent starts.
 
-use weave_controllers::routes::RouteFeed;
+use weave_exit_nodes::RouteFeed;
 use weave_exit_routes::RouteList;
 use weave_members::MembersView;
 use weave_reporting::notes::Notes;

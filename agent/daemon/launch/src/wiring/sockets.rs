@@ -9,18 +9,18 @@ use weave_api::control::adapter::ControlAdapter;
 use weave_api::http::{BindError, HttpServer, MapSource};
 use weave_cni_server::server::Server;
 use weave_cni_server::{Cni, pending_dels};
+use weave_containers::ContainerUpdates;
 use weave_controllers::attachment::adapters::{AllocatorAdapter, NodeAdapter, PolicyScope};
 use weave_controllers::directory::DirectoryAdapter;
-use weave_controllers::flow_log::MeshFlows;
-use weave_controllers::identity::ContainerUpdates;
 use weave_controllers::membership::locked::MemberCommands;
 use weave_dns::ServiceRegistry;
+use weave_flow_collector::MeshFlows;
 use weave_node::host_ports::{HostPortTable, Precedence};
 use weave_policy_engine::PolicyHandle;
 use weave_settings::Settings;
 
+use super::host_policies::{HostPoliciesParts, PolicySources};
 use super::membership::FollowerParts;
-use super::policy_dir::{PolicyDirParts, PolicySources};
 use super::tasks::EarlyEnd;
 use super::{TrafficHandles, Wiring};
 use crate::derived;
@@ -121,7 +121,7 @@ impl Wiring {
 
         let mesh_policies = self.open_mesh_policies(&policy_sources);
         let (hash_sender, policy_hash) = watch::channel(None);
-        let parts = PolicyDirParts {
+        let parts = HostPoliciesParts {
             folder: policy_sources.folder,
             cni: Arc::clone(&cni),
             engine: traffic.policies.clone(),
@@ -130,7 +130,7 @@ impl Wiring {
             requests,
             policy_hash: hash_sender,
         };
-        self.spawn_policy_dir(settings, parts, &mesh_policies);
+        self.spawn_host_policies(settings, parts, &mesh_policies);
         let policy_updates = settings.has_container_policies().then_some(policy_updates);
         self.spawn_list_follower(follower, mesh_policies, policy_updates);
 

@@ -1,0 +1,261 @@
+//! Derives the identity of a container from what its runtime has reported. It has no I/O.
+
+use std::collections::BTreeMap;
+
+use weave_cni_server::descriptions::{AttachedContainer, Runtime};
+use weave_flow_log::CONTAINER_NAME_LABEL;
+use weave_policy::{Pod, WorkloadRef, ipv4};
+use weave_proto::identity::{COMPOSE_SERVICE, DEFAULT_NAMESPACE, NOMAD_NAMESPACE};
+use weave_proto::local::cni::ContainerDescription;
+use weave_proto::networks::{MEMBER, Network, is_network_label, network_labels};
+use weave_proto::peer::directory::MAX_NAME_LEN;
+use weave_proto::peer::labels::{
+    ContainerLabels, LabelledContainer, MAX_LABEL_BYTES, MAX_LABELS, NAMESPACE_LABEL, are_valid_labels,
+    is_name_character, is_valid_label, is_valid_namespace,
+};
+
+/// How the keys of Compose's own labels begin.
+const COMPOSE_PREFIX: &str = "com.docker.compose.";
+/// How the keys of podman-compose's further labels begin.
+const PODMAN_COMPOSE_PREFIX: &str = "io.podman.compose.";
+pub(super) const COMPOSE_PROJECT: &str = "com.docker.compose.project";
+/// How many characters of its ID name a container that has no name. Runtimes show as many.
+pub(super) const SHORT_ID_LEN: usize = 12;
+/// The lengths of the groups of digits in a UUID.
+const UUID_GROUPS: [usize; 5] = [8, 4, 4, 4, 12];
+
+/// Why a container has no identity. Network policies isolate it then.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum Unidentified {
+    #[error("Docker or podman has not reported its labels")]
+    Unreported,
+    #[error("its labels were lost with the agent's state (restart it, or use `weave attach --label`)")]
+    Lost,
+    #[error("its namespace must have 1 to 63 small letters, digits and hyphens")]
+    InvalidNamespace,
+    #[error(
+        "its image has the label that names its namespace, which an image must not choose (remove it from the image)"
+    )]
+    NamespaceOfImage,
+    #[error(
+        "it has more than {MAX_LABELS} labels and networks, or more than {MAX_LABEL_BYTES} bytes in them"
+    )]
+    TooManyLabels,
+    #[error("it has no IPv4 address")]
+    NoIpv4,
+}
+
+/// One interface of a container of this node, with its identity.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LocalContainer {
+    pub attached: AttachedContainer,
+    pub identity: Result<LabelledContainer, Unidentified>,
+    /// Whether its runtime is expected to report it in a moment.
+    pub is_pending: bool,
+}
+
+impl LocalContainer {
+    pub(super) fn new(attached: AttachedContainer) -> Self {
+        Self { identity: identify(&attached), attached, is_pending: false }
+    }
+
+    /// Returns the container's name, even if it has no identity.
+    pub fn name(&self) -> String {
+        name(&self.attached)
+    }
+
+    /// Returns the container's entry in this node's listing. Without an identity, it has only the networks.
+    pub(super) fn listed(&self) -> Option<LabelledContainer> {
+        if let Ok(identity) = &self.identity {
+            return Some(identity.clone());
+        }
+        let address = ipv4(self.attached.port.address)?;
+        Some(LabelledContainer::unlabelled(address, network_labels(&self.attached.networks)))
+    }
+
+    /// Returns whether its networks are unknown, or the name of one.
+    pub fn lacks_networks(&self) -> bool {
+        self.attached.networks.is_empty() || self.attached.networks.iter().any(Network::is_unnamed)
+    }
+
+    /// Returns the namespace of the project that has built the image, if the container itself names no
+    /// namespace.
+    pub fn ignored_project(&self) -> Option<String> {
+        let labels = &self.attached.description.as_ref()?.labels;
+        if named_namespace(labels).is_some() {
+            return None;
+        }
+        project_namespace(labels).filter(|project| project != DEFAULT_NAMESPACE)
+    }
+
+    /// Returns whether this is an allocation of Nomad whose namespace was not passed. Its ID is a UUID. Nomad
+    /// names the network namespace by that ID, or lets Docker create it.
+    pub fn lacks_nomad_namespace(&self) -> bool {
+        let AttachedContainer { key, port, description, .. } = &self.attached;
+        let has_uuid = key.container.split('-').map(str::len).eq(UUID_GROUPS);
+        let has_nomad_netns = port.netns.ends_with(&key.container) || port.netns.contains("/docker/netns/");
+        let has_namespace = port.pod.is_some()
+            || description.as_ref().is_some_and(|description| named_namespace(&description.labels).is_some());
+        has_uuid && has_nomad_netns && !has_namespace
+    }
+}
+
+fn identify(container: &AttachedContainer) -> Result<LabelledContainer, Unidentified> {
+    let mut labels = match &container.description {
+        Some(description) => without_namespace_of_image(description)?,
+        None if container.runtime() == Runtime::Other && container.is_recovered() => {
+            return Err(Unidentified::Lost);
+        }
+        // Only Docker and podman report labels later.
+        None if container.runtime() == Runtime::Other => ContainerLabels::new(),
+        None => return Err(Unidentified::Unreported),
+    };
+    let address = ipv4(container.port.address).ok_or(Unidentified::NoIpv4)?;
+
+    if let Some((namespace, _)) = pod(container) {
+        labels.entry(NAMESPACE_LABEL.to_owned()).or_insert_with(|| namespace.to_owned());
+    }
+    let namespace = named_namespace(&labels).unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
+    if !is_valid_namespace(&namespace) {
+        return Err(Unidentified::InvalidNamespace);
+    }
+
+    if is_only_built_by_compose(&labels) {
+        labels.retain(|key, _| !key.starts_with(COMPOSE_PREFIX));
+    }
+    labels.retain(|key, value| is_selectable(key, value));
+    labels.extend(network_labels(&container.networks));
+    if !are_valid_labels(&labels) {
+        return Err(Unidentified::TooManyLabels);
+    }
+    Ok(LabelledContainer { address, namespace, name: name(container), labels })
+}
+
+/// Returns a container's labels, without those by which its image would choose a namespace or a project. An image
+/// that was committed from a container has all labels of that one.
+///
+/// # Errors
+/// Returns an error if only such a label names a namespace. The operator may have set it on the container too,
+/// which no runtime shows, so the container must not get the policies of the default namespace either.
+pub(super) fn without_namespace_of_image(
+    description: &ContainerDescription,
+) -> Result<ContainerLabels, Unidentified> {
+    let ContainerDescription { labels, of_image, .. } = description;
+    let is_of_compose = |key: &str| key.starts_with(COMPOSE_PREFIX) || key.starts_with(PODMAN_COMPOSE_PREFIX);
+    // Compose overwrites the project of an image, and gives each container labels that its image cannot have.
+    let is_started_by_compose = labels.keys().any(|key| is_of_compose(key) && !of_image.contains(key));
+    let mut own = labels.clone();
+    own.retain(|key, _| is_started_by_compose || !is_of_compose(key));
+
+    let claimed = named_namespace(&own);
+    own.retain(|key, _| {
+        !(of_image.contains(key) && [NAMESPACE_LABEL, NOMAD_NAMESPACE].contains(&key.as_str()))
+    });
+    if named_namespace(&own).is_none() && claimed.is_some_and(|namespace| namespace != DEFAULT_NAMESPACE) {
+        return Err(Unidentified::NamespaceOfImage);
+    }
+    Ok(own)
+}
+
+/// Returns the namespace and the name that a runtime has passed as those of a pod.
+fn pod(container: &AttachedContainer) -> Option<(&str, &str)> {
+    if container.runtime() != Runtime::Other {
+        return None;
+    }
+    container.port.pod.as_deref()?.split_once('/')
+}
+
+/// Returns the container's name, or else the beginning of its ID.
+fn name(container: &AttachedContainer) -> String {
+    let described = container.description.as_ref().and_then(|description| description.name.as_deref());
+    let (text, max_len) = match pod(container).map(|(_, name)| name).or(described) {
+        Some(name) if !name.is_empty() => (name, MAX_NAME_LEN),
+        Some(_) | None => (container.key.container.as_str(), SHORT_ID_LEN),
+    };
+    text.chars().take(max_len).map(|c| if is_name_character(c) { c } else { '-' }).collect()
+}
+
+/// Returns the namespace that a container's labels name, if any.
+pub(super) fn named_namespace(labels: &ContainerLabels) -> Option<String> {
+    if let Some(namespace) = labels.get(NAMESPACE_LABEL) {
+        Some(namespace.clone())
+    } else if let Some(namespace) = labels.get(NOMAD_NAMESPACE) {
+        // Nomad allows capital letters, but the namespace of a policy cannot have any.
+        Some(namespace.to_ascii_lowercase())
+    } else if is_only_built_by_compose(labels) {
+        None
+    } else {
+        project_namespace(labels)
+    }
+}
+
+/// Returns the namespace for a project of Compose. A project may have underscores, and a namespace may not.
+fn project_namespace(labels: &ContainerLabels) -> Option<String> {
+    Some(labels.get(COMPOSE_PROJECT)?.replace('_', "-"))
+}
+
+/// Returns a warning if two projects of Compose are one namespace, because their names differ only in `_` and
+/// `-`.
+pub(super) fn merged_projects_warning<'a>(
+    containers: impl Iterator<Item = &'a LabelledContainer>,
+) -> Option<String> {
+    let mut first_projects = BTreeMap::new();
+    for LabelledContainer { namespace, labels, .. } in containers {
+        let Some(project) = labels.get(COMPOSE_PROJECT) else { continue };
+        if project_namespace(labels).as_ref() != Some(namespace) {
+            continue;
+        }
+
+        let other = *first_projects.entry(namespace).or_insert(project);
+        if other != project {
+            return Some(format!(
+                "the projects {} and {} of Compose are both the namespace {namespace}, so they share their services and \
+                 network policies; rename one of them",
+                other.min(project),
+                other.max(project)
+            ));
+        }
+    }
+    None
+}
+
+/// Returns whether a container has the labels of Compose only from its image. Compose writes its version, the
+/// project and the service into each image that it builds. It gives further labels to the containers that it
+/// starts, as podman-compose does.
+fn is_only_built_by_compose(labels: &ContainerLabels) -> bool {
+    let has = |name: &str| labels.contains_key(&format!("{COMPOSE_PREFIX}{name}"));
+    has("version") && !has("config-hash") && !has("container-number")
+}
+
+/// Returns whether selectors see a label. Most labels of Compose have paths, or hashes that change with each
+/// start.
+fn is_selectable(key: &str, value: &str) -> bool {
+    let is_internal = key.starts_with(COMPOSE_PREFIX) && ![COMPOSE_PROJECT, COMPOSE_SERVICE].contains(&key);
+    is_valid_label(key, value) && key != NAMESPACE_LABEL && !is_internal && !is_network_label(key)
+}
+
+/// Returns the pod that stands for a container in policies and flows. It has no address and no node.
+pub fn to_pod(container: &LabelledContainer) -> Pod {
+    let workload = container.workload_name();
+    let kind = container.workload_kind();
+    // An image must not choose the name by which policies select its container.
+    let labels = container
+        .labels
+        .iter()
+        // All addresses of a container are one workload, whichever network each is from.
+        .map(|(key, value)| (key.as_str(), if is_network_label(key) { MEMBER } else { value.as_str() }))
+        .filter(|(key, _)| *key != CONTAINER_NAME_LABEL);
+    // A container that belongs to no service is its own workload, and policies select it by its name.
+    let name_label = if container.is_own_workload() {
+        Some((CONTAINER_NAME_LABEL, container.name.as_str()))
+    } else {
+        None
+    };
+    Pod {
+        namespace: container.namespace.as_str().into(),
+        name: container.name.as_str().into(),
+        workload: WorkloadRef::new(&workload, kind),
+        labels: labels.chain(name_label).collect(),
+        ..Pod::default()
+    }
+}

@@ -1,0 +1,170 @@
+//! Derives what separates the networks of containers, and warns where that is incomplete. It has no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use weave_control_plane::NodeSnapshot;
+use weave_policy::{Action, ClusterState, Direction, IpBlock, Labels, Peer, Rule, Separation};
+use weave_proto::identity::{COMPOSE_SERVICE, IdentityTable};
+use weave_proto::local::cni::AttachmentKey;
+use weave_proto::networks::{Membership, Network, network_labels};
+use weave_proto::text::abridged;
+use weave_proto::{Cidr, Nickname, PeerName};
+
+use super::summary::first_of;
+use weave_containers::{LocalContainer, LocalContainers};
+
+/// The groups of multicast of both families, each as its first address and its prefix length.
+const GROUPS: [(IpAddr, u8); 2] = [
+    (IpAddr::V4(Ipv4Addr::new(224, 0, 0, 0)), 4),
+    (IpAddr::V6(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0)), 8),
+];
+/// The most peers that the warning names.
+const MAX_NAMED: usize = 5;
+
+/// The containers of the mesh, at one moment.
+pub(super) struct Containers<'a> {
+    pub(super) local: &'a LocalContainers,
+    pub(super) remote: &'a IdentityTable,
+    /// The peers whose agents list no networks.
+    pub(super) older_peers: &'a BTreeMap<PeerName, Nickname>,
+}
+
+impl Containers<'_> {
+    /// Returns whether any container is in another network than `weave`.
+    pub(super) fn need_separation(&self) -> bool {
+        let mut local = self.local.values().flat_map(|container| &container.attached.networks);
+        let labelled = self.remote.remote().map(|(_, container)| &container.labels);
+        let mut remote = labelled.chain(self.remote.unlabelled.values());
+        let default = Network::default();
+        local.any(|network| *network != default)
+            || remote.any(|labels| !Membership::from(labels).is_default())
+    }
+
+    /// Returns the addresses to which the separation applies.
+    pub(super) fn separation(&self, me: PeerName, snapshot: &NodeSnapshot) -> Separation {
+        let mut exempt = Vec::<Cidr>::new();
+        let mut shared = BTreeSet::new();
+        for route in &snapshot.dual_stack_table().routes {
+            if !self.remote.separating_peers.contains(&route.peer) {
+                exempt.extend(route.ranges.iter().copied());
+            }
+            if self.older_peers.contains_key(&route.peer) {
+                shared.extend(route.ranges.iter().copied());
+            }
+        }
+        shared.extend(GROUPS.into_iter().filter_map(|(first, prefix)| Cidr::new(first, prefix).ok()));
+        shared.extend([Ipv4Addr::BROADCAST.into(), snapshot.universe.last()].map(Cidr::host));
+
+        // Another IPAM plugin may have given a container an address outside the pod CIDR.
+        let addresses = self.local.values().map(|container| container.attached.port.address);
+        let external = addresses.filter(|&address| !snapshot.universe.contains(address)).map(Cidr::host);
+        let ranges = external.chain([snapshot.universe]).chain(snapshot.ipv6.map(|range| range.cidr()));
+
+        let own = self.local.values().filter(|container| container.identity.is_err());
+        let own = own
+            .map(|container| (container.attached.port.address, network_labels(&container.attached.networks)));
+        let mut unlabelled = BTreeMap::new();
+        for (address, labels) in own.chain(self.remote.unlabelled.clone()) {
+            let labels = Labels::from(labels);
+            if let Some(twin) = snapshot.ipv6.and_then(|range| range.address(address)) {
+                unlabelled.insert(twin.into(), labels.clone());
+            }
+            unlabelled.insert(address, labels);
+        }
+        Separation {
+            node: me.to_string(),
+            separated: ranges
+                .map(|cidr| IpBlock {
+                    cidr: cidr.into(),
+                    except: exempt.iter().copied().map(Into::into).collect(),
+                })
+                .collect(),
+            shared: shared.into_iter().map(Into::into).collect(),
+            unlabelled,
+        }
+    }
+
+    /// Returns a warning about the containers whose networks are not known.
+    pub(super) fn warning(&self, is_separating: bool) -> Option<String> {
+        let lacking =
+            self.local.values().filter(|container| container.lacks_networks() && !container.is_pending);
+        let (unknown, unnamed): (Vec<_>, Vec<_>) = lacking.partition(|it| it.attached.networks.is_empty());
+        let names = |list: Vec<&LocalContainer>| {
+            first_of(&Vec::from_iter(list.into_iter().map(LocalContainer::name)))
+        };
+        let mut warnings = Vec::new();
+        // A project of Compose usually has a network of its own.
+        let has_older_project = self.remote.remote().any(|(peer, container)| {
+            self.older_peers.contains_key(&peer) && container.labels.contains_key(COMPOSE_SERVICE)
+        });
+        if !self.older_peers.is_empty() && (is_separating || has_older_project) {
+            warnings.push(format!(
+                "the containers of {} count as members of all networks, because their agents are older; upgrade them",
+                abridged(self.older_peers.values(), MAX_NAMED)
+            ));
+        }
+        if let Some(names) = names(unknown).filter(|_| is_separating) {
+            warnings.push(format!(
+                "containers count as members of all networks, because their own are unknown: {names}; restart them"
+            ));
+        }
+        if let Some(names) = names(unnamed) {
+            warnings.push(format!(
+                "containers are separated from those of other nodes, because Docker has not reported the names of their \
+                 networks: {names}; check --docker-api"
+            ));
+        }
+        if warnings.is_empty() { None } else { Some(warnings.join(". Also, ")) }
+    }
+}
+
+/// Returns the addresses of this node's containers in internal networks that a policy lets reach outside hosts.
+pub(super) fn allowed_outside(cluster: &ClusterState, node: &str) -> BTreeSet<IpAddr> {
+    let leads_outside = |rule: &Rule| {
+        let is_outside = |peer: &Peer| match peer {
+            Peer::Domain(_) => true,
+            // The rule for the agent's DNS server leads no further.
+            Peer::Block(block) => block.cidr != Cidr::host(weave_proto::ports::DNS_ADDRESS.into()).into(),
+            Peer::Pods(_) | Peer::Nodes(_) => false,
+        };
+        rule.action == Action::Accept && rule.peers.as_ref().is_none_or(|peers| peers.iter().any(is_outside))
+    };
+    let internal = cluster
+        .pods
+        .values()
+        .filter(|pod| *pod.node == *node && Membership::new(pod.labels.iter()).is_internal);
+    let allowed = internal.filter(|pod| {
+        let policies = cluster.policies_of(pod, Direction::Egress);
+        policies.iter().flat_map(|policy| policy.egress.iter().flatten()).any(leads_outside)
+    });
+    allowed.flat_map(|pod| pod.addresses.iter().copied()).collect()
+}
+
+/// The address and the networks that each of this node's containers had at the last update. `None` before the first.
+#[derive(Default)]
+pub(super) struct KnownNetworks(Option<BTreeMap<AttachmentKey, (IpAddr, Vec<Network>)>>);
+
+impl KnownNetworks {
+    /// Notes the present networks of the `changed` containers. Returns the addresses whose networks are new to the
+    /// other nodes.
+    pub(super) fn update(
+        &mut self,
+        local: &LocalContainers,
+        changed: &BTreeSet<AttachmentKey>,
+    ) -> Vec<IpAddr> {
+        let entry = |it: &LocalContainer| (it.attached.port.address, it.attached.networks.clone());
+        let known =
+            self.0.get_or_insert_with(|| local.iter().map(|(key, it)| (key.clone(), entry(it))).collect());
+        let mut newcomers = Vec::new();
+        for key in changed {
+            let earlier = known.remove(key);
+            let Some(present) = local.get(key).map(entry) else { continue };
+            if earlier.as_ref() != Some(&present) {
+                newcomers.push(present.0);
+            }
+            known.insert(key.clone(), present);
+        }
+        newcomers
+    }
+}
