@@ -26,17 +26,16 @@
 //! [`ipv6`] adds the objects for IPv6.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 
-use weave_kernel::names::{Mac, TUN, UNREACHABLE_METRIC, VXLAN, VXLAN6, probe_mac};
-use weave_proto::ports::DNS_ADDRESS;
+use weave_kernel::names::{Mac, TUN, VXLAN, VXLAN6, probe_mac};
 
 use super::error::{NetError, Problem};
-use super::state::{DesiredState, Device, DeviceKind, PodAddresses, Route, RouteKey};
-use super::validate::{MIN_MTU, check_node, check_peer, check_pod, is_valid_underlay};
+use super::routes::{routes, vxlan_device};
+use super::state::{DesiredState, Device, DeviceKind, PodAddresses};
+use super::validate::{check_node, check_peer, check_pod, is_valid_underlay};
 use super::{ipv6, sysctl};
 use crate::firewall;
-use crate::spec::{NodeSpec, PeerSpec};
+use crate::spec::NodeSpec;
 
 /// Returns the complete desired state.
 ///
@@ -118,10 +117,6 @@ fn without_invalid(spec: &NodeSpec) -> (NodeSpec, Vec<Problem>) {
     (usable, skipped)
 }
 
-const fn vxlan_device(underlay: IpAddr) -> &'static str {
-    if underlay.is_ipv4() { VXLAN } else { VXLAN6 }
-}
-
 fn devices(spec: &NodeSpec) -> BTreeMap<&'static str, Device> {
     let device = |kind| Device { kind, mac: Some(Mac(spec.name.mac())), mtu: spec.mtu, has_multicast: false };
     let has_multicast = spec.options.multicast_rate.is_some();
@@ -136,51 +131,6 @@ fn devices(spec: &NodeSpec) -> BTreeMap<&'static str, Device> {
         devices.insert(TUN, Device { mac: None, ..device(DeviceKind::Tun) });
     }
     devices
-}
-
-fn routes(spec: &NodeSpec) -> BTreeMap<RouteKey, Route> {
-    let mut routes = BTreeMap::new();
-    if let Some(source) = spec.address {
-        for peer in &spec.peers {
-            let route = route_to_peer(spec, peer, source);
-            for &destination in peer.ranges.iter() {
-                routes.insert(RouteKey { destination, metric: 0 }, route.clone());
-            }
-        }
-
-        let to_bridge = Route::on_device(spec.options.names.bridge, Some(source));
-        for &destination in &spec.own_ranges {
-            routes.insert(RouteKey { destination, metric: 0 }, to_bridge.clone());
-        }
-        if spec.options.serves_dns {
-            // With this route, the node's own queries have a source address that the DNS server accepts.
-            routes.insert(RouteKey::host(DNS_ADDRESS.into()), to_bridge);
-        }
-    }
-
-    for pod in &spec.pods {
-        routes.insert(RouteKey::host(pod.address), Route::on_device(&pod.host_interface, spec.address));
-    }
-
-    routes.insert(RouteKey { destination: spec.mesh_range, metric: UNREACHABLE_METRIC }, Route::Unreachable);
-    for &destination in &spec.options.unreachable_ipv6 {
-        routes.insert(RouteKey { destination, metric: UNREACHABLE_METRIC }, Route::Unreachable);
-    }
-    routes
-}
-
-/// Returns the route for a peer's ranges. `source` is this node's address.
-pub(super) fn route_to_peer(spec: &NodeSpec, peer: &PeerSpec, source: IpAddr) -> Route {
-    // A route needs an MTU only if its path is narrower than the devices.
-    let mtu = peer.mtu.filter(|&mtu| mtu < spec.mtu).map(|mtu| mtu.max(MIN_MTU));
-    match peer.underlay {
-        Some(underlay) if !peer.uses_tun => {
-            let device = vxlan_device(underlay).to_owned();
-            Route::Via { device, gateway: peer.overlay, source, mtu }
-        }
-        // `check_peer` has ensured that a peer without an underlay address uses the TUN device.
-        _ => Route::Direct { device: TUN.to_owned(), source: Some(source), mtu },
-    }
 }
 
 #[cfg(test)]

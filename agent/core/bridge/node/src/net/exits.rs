@@ -33,12 +33,13 @@ use weave_proto::{Cidr, PeerName};
 pub use self::host_routes::{RouteLookup, connected_networks, list_networks};
 use super::channels::publish;
 use super::fail_closed::{destination, merged, prefix};
+use super::ipv6;
 use super::kernel::Kernel;
 use super::policy_routing::{PolicyRouting, Target};
+use super::routes::route_to_peer;
 use super::rules::MarkRule;
 use super::state::{Route, TUNNEL_DEVICES};
 pub use super::watch::{UplinkChange, UplinkWatch};
-use super::{desired, ipv6};
 use crate::firewall::elements::ROUTES_TABLE;
 use crate::firewall::render::SkeletonInputs;
 use crate::firewall::render::exits::{
@@ -74,7 +75,7 @@ impl Objects {
         let mut exits = BTreeMap::new();
         for (exit, mark) in in_use.into_iter().zip((Mark::FIRST_EXIT.0..Mark::LOCAL_EXIT.0).map(Mark)) {
             let peer = spec.peers.iter().find(|peer| peer.peer == exit);
-            let route = peer.zip(spec.address).map(|(peer, own)| desired::route_to_peer(spec, peer, own));
+            let route = peer.zip(spec.address).map(|(peer, own)| route_to_peer(spec, peer, own));
             add(mark, spec.mesh_range, target(kernel, route.as_ref()));
             if let Some(range) = spec.options.ipv6 {
                 let twin = route

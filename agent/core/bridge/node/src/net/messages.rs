@@ -4,43 +4,33 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 
-use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use netlink_packet_core::{NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE};
+use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::RouteNetlinkMessage::{
     DelAddress, DelLink, DelNeighbour, DelRoute, DelRule, NewAddress, NewLink, NewNeighbour, NewRoute,
     NewRule,
 };
 use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressMessage};
-use netlink_packet_route::link::{
-    AfSpecInet6, AfSpecUnspec, BridgeMulticastRouterType, BridgeStpState, In6AddrGenMode, InfoBridgePort,
-    InfoKind, LinkAttribute,
-};
+use netlink_packet_route::link::InfoKind;
 use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState};
 use netlink_packet_route::route::{
     RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
 };
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
-use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
-use rtnetlink::{
-    LinkBridge, LinkBridgePort, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan, RouteMessageBuilder,
-};
-use weave_kernel::names::{
-    MAX_GROUPS_PER_POD, MAX_PORTS, Mac, PORT_GROUP, ROUTE_PROTOCOL, TOS_INHERIT, VXLAN_ID, VXLAN_SOURCE_PORTS,
-};
+use rtnetlink::{LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVxlan, RouteMessageBuilder};
+use weave_kernel::names::{Mac, ROUTE_PROTOCOL, TOS_INHERIT, VXLAN_ID, VXLAN_SOURCE_PORTS};
 use weave_kernel::netlink::route::{self, family_of, invalid_route};
 use weave_kernel::uapi::RTAX_MTU;
 use weave_proto::{Cidr, Names};
 
+use super::bridge::{self, Port, enslave, port_flags, port_mac, with_bridge_mode};
+use super::link_messages::{bridge_entry, create, new_link, no_ipv6_addresses, set_link};
 use super::state::{Device, DeviceKind, Route, RouteKey};
-use super::step::{BridgeMode, DeviceChange, Step};
+use super::step::{DeviceChange, Step};
 
 /// The bit that locks the MTU of a route. Kernels before 5.14 ignore an unlocked one for forwarded IPv6
 /// packets.
 const LOCK_MTU: u32 = 1 << RTAX_MTU;
-
-/// The size of the bridge's multicast database. When it is full, the kernel switches snooping off. Half of it
-/// holds the groups of all ports. The rest is for the joins that a port's limit refuses: many kernels keep an
-/// entry for each until the bridge is deleted.
-pub(super) const MAX_BRIDGE_GROUPS: u32 = 2 * (MAX_PORTS as u32).next_power_of_two() * MAX_GROUPS_PER_POD;
 
 /// Interface indices by name.
 pub(super) type Indices = BTreeMap<String, u32>;
@@ -153,11 +143,6 @@ pub(super) fn create_veth(name: &str, peer: &str, has_ipv6: bool) -> Vec<Vec<u8>
     requests
 }
 
-/// Encodes a request that creates an object, and fails if it exists.
-fn create(message: RouteNetlinkMessage) -> Vec<u8> {
-    route::encode(message, NLM_F_ACK | NLM_F_CREATE | NLM_F_EXCL)
-}
-
 /// Encodes a request that creates an object, or replaces the one with the same key.
 fn put(message: RouteNetlinkMessage) -> Vec<u8> {
     route::encode(message, NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE)
@@ -171,29 +156,10 @@ pub(super) fn set_alias(index: u32, alias: String) -> Vec<u8> {
     set_link(LinkUnspec::new_with_index(index).alias(alias))
 }
 
-/// Encodes a request that changes an existing device, as `ip link set` does.
-fn set_link<T>(link: LinkMessageBuilder<T>) -> Vec<u8> {
-    route::encode(NewLink(link.build()), NLM_F_ACK)
-}
-
-/// Returns the request that creates a device and sets it up. `link` has its name and the settings of its kind.
-fn new_link<T>(mut link: LinkMessageBuilder<T>, device: &Device, mtu: u32) -> Vec<u8> {
-    if let Some(mac) = device.mac {
-        link = link.address(mac.0.to_vec());
-    }
-    create(NewLink(link.mtu(mtu).link_group(device.kind.group()).up().build()))
-}
-
 /// Returns all requests that create one of the agent's devices.
 fn create_device(names: &Names, name: &str, device: &Device) -> Result<Vec<Vec<u8>>, EncodeError> {
     Ok(match device.kind {
-        // A bridge has the smallest MTU of its ports, until its MTU is changed once. Setting it at creation,
-        // or to the current value, does not count. So create the bridge with another MTU, and then change it.
-        DeviceKind::Bridge => {
-            let bridge = with_bridge_mode(LinkBridge::new(name), BridgeMode::of(device));
-            let set_mtu = set_link(LinkUnspec::new_with_name(name).mtu(device.mtu));
-            vec![new_link(bridge, device, device.mtu - 1), set_mtu]
-        }
+        DeviceKind::Bridge => bridge::create(name, device),
         DeviceKind::Vxlan => {
             let (min, max) = VXLAN_SOURCE_PORTS.into_inner();
             vec![new_link(vxlan(names, name, VXLAN_ID).port_range(min, max), device, device.mtu)]
@@ -204,19 +170,6 @@ fn create_device(names: &Names, name: &str, device: &Device) -> Result<Vec<Vec<u
         }
         DeviceKind::Tun => return Err(EncodeError::TunDevice),
     })
-}
-
-/// Turns off spanning tree, because behind each port is only one pod. With multicast, the bridge asks the
-/// pods for their groups. VLAN filtering is off by default. Kernels without it refuse the attribute, so
-/// [`set_attributes`] sends it only to a bridge that filters.
-fn with_bridge_mode(
-    bridge: LinkMessageBuilder<LinkBridge>,
-    mode: BridgeMode,
-) -> LinkMessageBuilder<LinkBridge> {
-    let has_multicast = mode == BridgeMode::Multicast;
-    let bridge =
-        bridge.stp_state(BridgeStpState::Disabled).mcast_snooping(has_multicast).mcast_querier(has_multicast);
-    if has_multicast { bridge.mcast_hash_max(MAX_BRIDGE_GROUPS) } else { bridge }
 }
 
 /// Describes a VXLAN device that uses only the agent's forwarding entries. Entries learned from packets could
@@ -269,49 +222,6 @@ fn set_attributes(index: u32, change: &DeviceChange) -> Vec<u8> {
         link = link.link_group(group);
     }
     set_link(link.index(index).up())
-}
-
-/// The host's end of a pod's veth pair.
-struct Port {
-    index: u32,
-    has_ipv6: bool,
-}
-
-/// Makes a veth a port of the bridge, in the ports' group, and sets it up. It gets no IPv6 address, because
-/// the kernel would send router solicitations from it to the pod.
-fn enslave(port: Port, bridge: u32) -> Vec<u8> {
-    let mut link = LinkUnspec::new_with_index(port.index).controller(bridge).link_group(PORT_GROUP).up();
-    if port.has_ipv6 {
-        link = link.append_extra_attribute(no_ipv6_addresses());
-    }
-    set_link(link)
-}
-
-/// Returns the attribute that keeps the kernel from giving a device IPv6 addresses.
-pub fn no_ipv6_addresses() -> LinkAttribute {
-    let mode = AfSpecInet6::AddrGenMode(In6AddrGenMode::None);
-    LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(vec![mode])])
-}
-
-/// Sets the flags of a pod's port. Hairpin mode lets a pod reach itself through a Service. Learning and
-/// flooding of unicast are off, so a pod receives no frames to other pods. The port is not isolated: with
-/// `bridge-nf-call-iptables`, the kernel bridges packets that DNAT redirects to a pod on the same bridge, and
-/// isolation would drop them.
-fn port_flags(port: u32, has_multicast: bool) -> Vec<u8> {
-    let mut link = LinkBridgePort::new(port)
-        .hairpin(true)
-        .learning(false)
-        .flood(false)
-        .mcast_flood(has_multicast)
-        .bcast_flood(has_multicast)
-        .isolated(false);
-    if has_multicast {
-        // Kernels before 6.3 ignore this limit.
-        link = link.append_info_data(InfoBridgePort::MulticastMaxGroups(MAX_GROUPS_PER_POD));
-        // Otherwise a pod that sends PIM gets all groups.
-        link = link.mcast_router(BridgeMulticastRouterType::Disabled);
-    }
-    set_link(link)
 }
 
 /// Describes the node's address on a device. The kernel must not add a route for it, because the agent adds
@@ -406,21 +316,5 @@ pub fn tunnel(index: u32, mac: Mac, underlay: Option<IpAddr>) -> NeighbourMessag
     message.header.state = NeighbourState::Permanent;
     message.header.flags = NeighbourFlags::Own;
     message.attributes.extend(underlay.map(|underlay| NeighbourAttribute::Destination(underlay.into())));
-    message
-}
-
-/// Describes a static forwarding entry of the bridge, by which frames to `mac` go to the port.
-fn port_mac(port: u32, mac: Mac) -> NeighbourMessage {
-    let mut message = bridge_entry(port, mac);
-    message.header.state = NeighbourState::Noarp;
-    message.header.flags = NeighbourFlags::Controller;
-    message
-}
-
-fn bridge_entry(index: u32, mac: Mac) -> NeighbourMessage {
-    let mut message = NeighbourMessage::default();
-    message.header.family = AddressFamily::Bridge;
-    message.header.ifindex = index;
-    message.attributes.push(NeighbourAttribute::LinkLayerAddress(mac.0.to_vec()));
     message
 }

@@ -1,6 +1,8 @@
 use super::*;
 use crate::net::lab::{self, cidr, ip, name};
+use crate::net::state::RouteKey;
 use crate::net::validate::check_port_name;
+use crate::spec::PeerSpec;
 use weave_proto::local::cni::PodPort;
 use weave_proto::names::USUAL;
 

@@ -10,7 +10,7 @@ use netlink_packet_route::link::{
 use weave_kernel::names::{Mac, TOS_INHERIT, VXLAN_ID};
 use weave_kernel::{KernelError, Netlink};
 
-use crate::net::{listings, messages};
+use crate::net::{bridge, listings};
 
 /// An existing device.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -186,7 +186,7 @@ fn has_agent_settings(list: &[InfoBridge], snooping: Snooping) -> bool {
         InfoBridge::StpState(state) => *state == BridgeStpState::Disabled,
         InfoBridge::VlanFiltering(on) => !on,
         InfoBridge::MulticastQuerier(on) => *on == has_multicast,
-        InfoBridge::MulticastHashMax(max) => !has_multicast || *max >= messages::MAX_BRIDGE_GROUPS,
+        InfoBridge::MulticastHashMax(max) => !has_multicast || *max >= bridge::MAX_BRIDGE_GROUPS,
         _ => true,
     })
 }
