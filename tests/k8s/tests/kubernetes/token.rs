@@ -1,4 +1,4 @@
-//! What an attacker can do with the stolen token of an agent. Checks what docs/development/security.md and docs/development/kubernetes.md say about it.
+//! What an attacker can do with the stolen token of an agent. Checks what docs/development/security.md and docs/reference/kubernetes.md say about it.
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
@@ -8,7 +8,7 @@ use weave_netns::command::words;
 use weave_netns::run_in_lab;
 
 const NODES: [&str; 2] = ["node1", "node2"];
-const PAGE: &str = include_str!("../../../../docs/development/kubernetes.md");
+const PAGE: &str = include_str!("../../../../docs/reference/kubernetes.md");
 const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
 const CONFIG_MAPS: &str = "/api/v1/namespaces/kube-system/configmaps";
 const STRATEGIC: &str = "application/strategic-merge-patch+json";

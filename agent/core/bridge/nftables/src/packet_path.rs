@@ -2,7 +2,7 @@
 //! that weave uses. All other code takes these values from here.
 //!
 //! [`STAGES`] has the base chains in the order in which a packet meets them, and [`RULE_GROUPS`] the routing rules,
-//! which apply after the hook `prerouting`. A test writes docs/reference/packet-path.md from these lists.
+//! which apply after the hook `prerouting`. A test writes docs/development/packet-path.md from these lists.
 //!
 //! The kernel runs all chains of the type `nat` together, for a connection's first packet only: at priority -100 in
 //! `prerouting` and `output`, and at 100 in `input` and `postrouting`. Their own priorities only order them among

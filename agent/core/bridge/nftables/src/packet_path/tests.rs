@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use super::*;
 use crate::{Hook, HookType};
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../../docs/reference/packet-path.md");
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../../docs/development/packet-path.md");
 const FIRST_GENERATED_HEADING: &str = "## Chains\n";
 
 /// Returns a value by which stages sort in the order in which the kernel runs them.
