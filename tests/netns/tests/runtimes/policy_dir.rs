@@ -34,7 +34,10 @@ const HTTPS_PORT: u16 = 443;
 /// The key of a service of Compose that puts it into the page's sandbox.
 const IN_SANDBOX: &str = "labels: {works.weave.namespace: sandbox}";
 /// The page of the manual. The test with Compose uses its manifests.
-const PAGE: &str = include_str!("../../../../docs/tasks/container-policies.md");
+const PAGES: &str = concat!(
+    include_str!("../../../../docs/tasks/container-policies.md"),
+    include_str!("../../../../docs/tasks/sandbox.md")
+);
 
 /// Only clients may connect to servers, in every namespace.
 const SERVERS: &str = "\
@@ -79,7 +82,7 @@ spec:
 /// Returns the manifests of the page that begin with the comment `# FILE`.
 fn manifests_of_page(file: &str) -> Result<&'static str> {
     let (_, rest) =
-        PAGE.split_once(&format!("# /etc/weave/policies/{file}\n")).context("the page lacks the file")?;
+        PAGES.split_once(&format!("# /etc/weave/policies/{file}\n")).context("the page lacks the file")?;
     Ok(rest.split_once("```").context("the block does not end")?.0)
 }
 
