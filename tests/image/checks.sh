@@ -58,11 +58,12 @@ if docker buildx build -f deploy/image/Dockerfile --platform linux/riscv64 . 2> 
 fi
 expect "use --platform linux/amd64 or linux/arm64" cat /run/refused.log
 
-line=$(grep -m1 '^docker buildx build ' README.md) || fail "README.md has no \`docker buildx build\`"
+page=docs/start/kubernetes.md
+line=$(grep -m1 '^docker buildx build ' "$page") || fail "$page has no \`docker buildx build\`"
 read -ra build <<< "${line/registry.example.org/$registry}"
 "${build[@]}"
 
-# The chart's default tag must be the README's.
+# The chart's default tag must be the page's.
 version=$(sed -n 's/^appVersion: //p' deploy/chart/Chart.yaml)
 image=$registry/weave-net:$version
 docker image rm "$image"

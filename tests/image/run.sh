@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds deploy/image/Dockerfile with the README's command, and runs both images. Docker and its registry run in their own
+# Builds deploy/image/Dockerfile with the manual's command, and runs both images. Docker and its registry run in their own
 # namespaces, without a network. The base image is that of fetch.sh, with the crates of Cargo.lock.
 #
 # usage: run.sh
