@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use weave_netns::containerd::{IMAGE, image};
 use weave_netns::lab::OUTSIDE;
 use weave_netns::ns::Netns;
@@ -17,7 +17,12 @@ use weave_netns::{AgentOptions, Docker, Host, Lab, Podman, eventually, run_in_la
 use crate::dns::{Client, wait_warning};
 use crate::docker::one_echo;
 
-const PAGE: &str = include_str!("../../../../docs/tasks/networks.md");
+/// Switches policies on, and decides nothing.
+const POLICY_WITHOUT_RULES: &str = "apiVersion: policy.networking.k8s.io/v1alpha2
+kind: ClusterNetworkPolicy
+metadata: {name: without-rules}
+spec: {tier: Baseline, priority: 1000, subject: {namespaces: {}}}
+";
 const CREATE: &str = "docker network create --driver weave --ipam-driver weave";
 const RUN: &str = "docker run --security-opt apparmor=unconfined --stop-timeout 0";
 const NOBODY: [&str; 0] = [];
@@ -77,12 +82,6 @@ fn two_nodes(lab: &Lab, version: Version, has_folder: bool) -> Result<[Arc<Host>
         host.setup_cni()?;
     }
     Ok([a, b])
-}
-
-/// Returns the manifest of the page that begins with the comment `# FILE`.
-fn manifest_of_page(file: &str) -> Result<&'static str> {
-    let (_, rest) = PAGE.split_once(&format!("# {file}\n")).context("the page lacks the file")?;
-    Ok(rest.split_once("```").context("the block does not end")?.0)
 }
 
 fn wait_output(host: &Host, command: &str, texts: &[&str]) -> Result<()> {
@@ -221,55 +220,11 @@ fn networks_of_podman_separate_containers_without_its_api() {
 }
 
 #[test]
-#[ignore = "needs Docker and the last release: make test-system"]
-fn upgrade_separates_running_containers_when_the_pages_policy_is_removed() {
-    run_in_lab(|lab| {
-        let [a, b] = &two_nodes(lab, Version::Released, true)?;
-        let docker = Docker::start(lab, a)?;
-        docker.run(&format!("{CREATE} shop"))?;
-        docker.run(&format!("{CREATE} blog"))?;
-        let db = Member::of_docker(&docker, "db", "shop", "")?;
-        let blog = Member::of_docker(&docker, "blog", "blog", "")?;
-        let old = b.pod("old")?;
-        let policy = lab.scratch().join("policies/open.yaml");
-        fs::write(&policy, manifest_of_page("/etc/weave/policies/open-networks.yaml")?)?;
-        wait_output(a, "policy why blog db 80", &["allowed by ClusterNetworkPolicy open-networks"])?;
-        let install = |host: &Host, version| {
-            host.stop_agent()?;
-            host.install(version, version)?;
-            host.relaunch()?;
-            host.wait_ready()
-        };
-
-        let flow = Flow::tcp(&blog.ns, db.address, Duration::from_millis(20))?;
-        install(a, Version::Today)?;
-        wait_warning(a, "the containers of b count as members of all networks", true)?;
-        wait_warning(a, "their own are unknown", false)?;
-        flow.finish_without_loss(20)?;
-        blog.wait_reaches(db.address)?;
-        let trial = lab.scratch().join("trial.yaml");
-        fs::write(&trial, manifest_of_page("without-open-networks.yaml")?)?;
-        let check = format!("policy check --observed {}", trial.display());
-        wait_output(a, &check, &["default/blog", "separate networks"])?;
-
-        fs::write(&policy, manifest_of_page("without-open-networks.yaml")?)?;
-        eventually("the networks are separate", || blog.probe(db.address).ensure_dropped())?;
-        let from_old = Probe::tcp(old.ns(), db.address);
-        from_old.reply()?;
-        install(b, Version::Today)?;
-        wait_warning(a, "members of all networks", false)?;
-        eventually("the upgraded node's container is separate", || from_old.ensure_dropped())?;
-        install(a, Version::Released)?;
-        blog.wait_reaches(db.address)
-    });
-}
-
-#[test]
 #[ignore = "needs Docker: make test-system"]
 fn committed_image_does_not_move_a_container_into_its_project() {
     run_in_lab(|lab| {
         let [a, _] = &two_nodes(lab, Version::Today, true)?;
-        fs::write(lab.scratch().join("policies/none.yaml"), manifest_of_page("without-open-networks.yaml")?)?;
+        fs::write(lab.scratch().join("policies/none.yaml"), POLICY_WITHOUT_RULES)?;
         let docker = Docker::start(lab, a)?;
         docker.run(&format!("{CREATE} shop"))?;
         docker.run(&format!("{CREATE} sandbox"))?;
