@@ -1,5 +1,4 @@
-//! Calls another CNI plugin: the IPAM plugin that the configuration names in `ipam.type`, or `portmap` for
-//! podman.
+//! Calls the IPAM plugin that the configuration names in `ipam.type`.
 //!
 //! As the CNI specification demands, the plugin is found in CNI_PATH, and gets the shim's environment.
 

@@ -14,12 +14,10 @@ mod network;
 mod ports;
 mod status;
 
-use std::path::PathBuf;
 use std::process::ExitCode;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use weave_cni::log::warn;
 use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode};
 
 use crate::conf::{self, Conf};
@@ -36,11 +34,8 @@ const API_VERSION: &str = "1.0.0";
 /// network, so another runtime's GC keeps these.
 const NETWORK: &str = "podman";
 
-/// The CNI version between this plugin and `portmap`. All versions of `portmap` in use support it.
+/// The version of the CNI configuration to which a network is converted.
 const CNI_VERSION: &str = "1.0.0";
-
-/// Where `portmap` is searched, after the directory of this program.
-const PLUGIN_DIRS: [&str; 3] = ["/opt/cni/bin", "/usr/lib/cni", "/usr/libexec/cni"];
 
 /// podman adds this many characters of the container's ID as an alias.
 const SHORT_ID_LEN: usize = 12;
@@ -163,10 +158,6 @@ fn setup(container: &Container, netns: String) -> Result<StatusBlock, CniError> 
 /// Removes the attachment with its published ports.
 fn teardown(container: &Container, netns: String) -> Result<(), CniError> {
     let environment = environment(container, Verb::Del, netns);
-    // `portmap` also fails on a host without iptables, where it cannot have any rules.
-    if let Err(error) = ports::remove_portmap_rules(container.port_mappings(), &environment) {
-        warn(format_args!("cannot look for rules of portmap: {error}"));
-    }
     verbs::del_without_delegate(&environment, &container.network.to_conf()?)
 }
 
@@ -175,19 +166,7 @@ fn environment(container: &Container, verb: Verb, netns: String) -> Environment 
     let interface = container.network_options.interface_name.clone();
     let key = AttachmentKey { container: container.container_id.clone(), interface };
     let args = vec![(DNS_NAMES.to_owned(), container.dns_names().join(","))];
-    Environment { verb, key, netns, args, path: plugin_dirs() }
-}
-
-/// Returns the directories in which `portmap` is searched.
-fn plugin_dirs() -> Vec<PathBuf> {
-    let mut dirs = Vec::new();
-    // `weave setup-cni --bin-dir` installs this program where the node has its other plugins.
-    match std::env::current_exe() {
-        Ok(program) => dirs.extend(program.parent().map(PathBuf::from)),
-        Err(error) => warn(format_args!("cannot find the directory of this program: {error}")),
-    }
-    dirs.extend(PLUGIN_DIRS.map(PathBuf::from));
-    dirs
+    Environment { verb, key, netns, args, path: Vec::new() }
 }
 
 impl Container {

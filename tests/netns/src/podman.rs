@@ -76,16 +76,6 @@ impl Podman {
         self.run_program(&program, &[&[run_dir.as_str()][..], arguments].concat())
     }
 
-    /// Makes the node look as if Debian's package with the standard CNI plugins were not installed.
-    pub fn hide_standard_plugins(&self) -> Result<()> {
-        // The /usr of podman 5 has no `mount`.
-        let busybox = self.config.with_file_name("busybox");
-        std::fs::copy("/bin/busybox", &busybox).context("is busybox missing? run `make tools`")?;
-        self.userland
-            .run(&busybox.display().to_string(), &["mount", "-t", "tmpfs", "tmpfs", "/usr/lib/cni"])
-            .map(drop)
-    }
-
     /// Serves podman's API on a socket, as `podman.socket` of systemd does.
     pub fn serve_api(&self, socket: &Path) -> Result<ChildGuard> {
         let address = format!("unix://{}", socket.display());

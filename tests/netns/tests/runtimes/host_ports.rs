@@ -455,8 +455,6 @@ fn podman_publishes_ports_by_the_agent_and_keeps_their_clients() {
         let rules = node.rules()?;
         ensure!(rules.contains(TABLE) && !rules.contains("CNI-DN-"), "{rules}");
         drop(server);
-        // Removing the container must work without `portmap`, too.
-        podman.hide_standard_plugins()?;
         podman.remove("web")?;
         node.wait_no_mappings()
     });
