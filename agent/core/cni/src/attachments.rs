@@ -31,7 +31,7 @@ pub struct Attachment {
     pub(crate) description: Option<ContainerDescription>,
     /// `None` unless the agent maps ports of the node to the container.
     pub(crate) host_ports: Option<HostPorts>,
-    /// The network of Docker or podman. `None` for other runtimes, and if an older agent has attached the container.
+    /// The network of Docker or podman. `None` for other runtimes, and in the files of releases before 0.7.0.
     pub(crate) member_of: Option<Network>,
 }
 

@@ -7,14 +7,11 @@ use super::attachments::{Attachment, AttachmentKind};
 use super::descriptions::is_podman_container;
 use super::{AddressAllocator, Cni, PortManager};
 
-/// The network that an ADD names if it comes from the driver for podman.
-const PODMAN_DRIVER: &str = "podman";
-
 /// Returns the network that an ADD must store. Only a container that may be podman's needs one, because other
-/// runtimes have no choice. An older driver for podman names none, so its network stays unknown.
+/// runtimes have no choice.
 pub(super) fn network_to_store(add: &Add) -> Option<Network> {
-    let is_of_cni = add.network != PODMAN_DRIVER && is_podman_container(&add.key, add.pod.as_deref());
-    add.member_of.clone().or_else(|| is_of_cni.then(Network::default))
+    let may_be_of_podman = is_podman_container(&add.key, add.pod.as_deref());
+    add.member_of.clone().or_else(|| may_be_of_podman.then(Network::default))
 }
 
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {

@@ -28,16 +28,12 @@ use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_dns::ServiceRegistry;
 use weave_os::tick::sleep;
 use weave_proto::local::cni::{AttachmentKey, ContainerDescription, ErrorCode};
-use weave_proto::networks::Network;
 use weave_proto::peer::directory::Directory;
 use weave_proto::ports::DNS_ADDRESS;
 use weave_reporting::notes::{Notes, ProblemKind};
 
 use self::sharers::{SharerCache, adopt_namespace};
-use super::api::{
-    ContainerDetails, Event, ImageDetails, ListedContainer, NetworkDriver, PodmanNetwork, filters_parameter,
-    parse_object,
-};
+use super::api::{ContainerDetails, Event, ImageDetails, ListedContainer, filters_parameter, parse_object};
 use super::differences::{self, ContainerNetworks};
 use super::registry::Identities;
 use super::rules::LocalContainer;
@@ -175,8 +171,7 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         let mut changes = self.identities.local();
         let mut dns_warnings = BTreeMap::new();
         loop {
-            let described = self.describe_waiting(&mut dns_warnings).await;
-            let error = described.and(self.find_networks().await).err();
+            let error = self.describe_waiting(&mut dns_warnings).await.err();
             self.notes.set(ProblemKind::IgnoredDnsOption, dns_warnings.values().next().cloned());
             self.identities.set_failing(Runtime::Podman, error.is_some());
 
@@ -223,28 +218,6 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
             }
         }
         outcome
-    }
-
-    /// Sets the networks of the containers that an older agent or driver has attached.
-    async fn find_networks(&self) -> Result<()> {
-        for attached in self.identities.lacking_networks(Runtime::Podman) {
-            let Some(details) = self.inspect(&attached.key.container).await? else { continue };
-            let Some((name, _)) = details.network_settings.endpoint_at(attached.port.address) else {
-                continue;
-            };
-            let response = self.get(&format!("networks/{name}/json")).await?;
-            let found = parse_object(response).with_context(|| format!("cannot inspect network {name}"))?;
-            let network = match found {
-                Some(PodmanNetwork { driver: NetworkDriver::Weave, name, internal, .. }) => {
-                    Network { name, is_internal: internal }
-                }
-                // podman has used the CNI plugin.
-                Some(_) => Network::default(),
-                None => continue,
-            };
-            self.cni.set_network(&attached.key, network).await?;
-        }
-        Ok(())
     }
 
     /// Describes the containers that have ended before podman has reported them, for the flow log.
