@@ -42,7 +42,7 @@ use self::stopping::StoppingContainers;
 pub use super::api::ListedContainer;
 use super::api::{Event, EventAction};
 use super::compose;
-use super::published_ports::{self, DockerPorts};
+use super::published_ports;
 use super::registry::Identities;
 
 /// The shortest and the longest time between two attempts. It grows slowly, because most containers start
@@ -225,7 +225,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         };
 
         let list = list.as_slice();
-        self.record_published_ports(list).await;
+        self.record_published_ports(list);
         let stopping = match events {
             Some(events) => events.stopping.check(engine).await,
             None => &BTreeSet::new(),
@@ -293,16 +293,11 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         Ok(())
     }
 
-    async fn record_published_ports(&self, list: &[ListedContainer]) {
+    fn record_published_ports(&self, list: &[ListedContainer]) {
         let mut by_id = BTreeMap::new();
         for listed in list.iter().filter(|listed| listed.ports.iter().any(|port| port.public_port.is_some()))
         {
-            let mut is_until_restart = listed.network_settings.weave_addresses().next().is_some();
-            for (_, endpoint) in listed.network_settings.by_id() {
-                let options = self.networks.get(&endpoint.network_id).await;
-                is_until_restart &= endpoint.is_of_weave() && !options.leaves_ports_to_docker;
-            }
-            let ports = DockerPorts { ports: published_ports::read(listed), is_until_restart };
+            let ports = published_ports::read(listed);
             for id in listed.network_settings.endpoint_ids().chain(listed.id.as_deref()) {
                 by_id.insert(id.to_owned(), ports.clone());
             }

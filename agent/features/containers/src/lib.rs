@@ -32,7 +32,6 @@ mod tests;
 mod tracker;
 mod updates;
 
-pub use published_ports::DockerPorts;
 pub use registry::{Identities, OwnPods};
 pub use registry::{LocalContainers, UnattachedContainer};
 pub use rules::{LocalContainer, to_pod};

@@ -7,15 +7,6 @@ use weave_status::answers::policies::PublishedPort;
 
 use super::api::{ListedContainer, ListedPort};
 
-/// The ports that Docker itself publishes for a container.
-#[derive(Debug, Clone, Default)]
-pub struct DockerPorts {
-    /// Those that other hosts reach.
-    pub ports: BTreeSet<PublishedPort>,
-    /// Whether the agent takes them over at the container's next start. The container has started under weave 0.6.0.
-    pub is_until_restart: bool,
-}
-
 /// Returns the published ports of a listed container. Leaves out those that only its own node reaches.
 pub(super) fn read(listed: &ListedContainer) -> BTreeSet<PublishedPort> {
     listed.ports.iter().filter_map(published).collect()

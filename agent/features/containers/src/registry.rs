@@ -16,7 +16,6 @@ use weave_proto::local::cni::{AttachmentKey, HostPorts, PortMapping};
 use weave_proto::local::status::AllocationStatus;
 use weave_status::answers::policies::PublishedPort;
 
-use super::published_ports::DockerPorts;
 use super::rules::LocalContainer;
 
 /// The workload of each pod that Kubernetes has put on this node, by `namespace/name`.
@@ -40,7 +39,7 @@ pub struct Identities {
     /// The addresses of this node's containers that have an egress policy.
     pub confined: watch::Sender<BTreeSet<IpAddr>>,
     /// The ports that Docker publishes, by the ID of the container and by that of each of its endpoints.
-    pub(super) published_ports: watch::Sender<BTreeMap<String, DockerPorts>>,
+    pub(super) published_ports: watch::Sender<BTreeMap<String, BTreeSet<PublishedPort>>>,
     /// The ports that the agent maps, by the container's address.
     host_ports: watch::Sender<BTreeMap<IpAddr, Vec<PortMapping>>>,
     /// The interfaces that containers have in other networks, by their host interfaces.
@@ -168,7 +167,7 @@ impl Identities {
     }
 
     /// Returns the ports that Docker publishes for a container. Empty if Docker has not listed it.
-    pub fn published_ports(&self, container: &LocalContainer) -> DockerPorts {
+    pub fn published_ports(&self, container: &LocalContainer) -> BTreeSet<PublishedPort> {
         let all = self.published_ports.borrow();
         let of_endpoint = container.attached.docker_endpoint_id().and_then(|id| all.get(id));
         // After `weave attach`, a container has no endpoint of weave, and is found by its own ID.
@@ -180,7 +179,7 @@ impl Identities {
     pub fn published_ports_at(&self, address: IpAddr) -> BTreeSet<PublishedPort> {
         let local = self.local.borrow();
         let container = local.values().find(|container| container.attached.port.address == address);
-        container.map(|container| self.published_ports(container).ports).unwrap_or_default()
+        container.map(|container| self.published_ports(container)).unwrap_or_default()
     }
 
     /// Records the host ports of all pods for [`Self::describe`].

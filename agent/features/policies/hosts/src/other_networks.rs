@@ -16,7 +16,7 @@ use weave_reporting::notes::{Notes, ProblemKind};
 use weave_status::answers::policies::PublishedPort;
 
 use super::summary::first_of;
-use weave_containers::{DockerPorts, Identities};
+use weave_containers::Identities;
 
 /// The time between two checks. A running container can join a network at any time, and the agent gets no
 /// event for that.
@@ -93,7 +93,7 @@ async fn update_interfaces<A: AddressAllocator, P: PortManager>(
 struct Container {
     host_interface: String,
     address: IpAddr,
-    published: DockerPorts,
+    published: BTreeSet<PublishedPort>,
 }
 
 fn local_containers(identities: &Identities) -> Vec<Container> {
@@ -136,8 +136,6 @@ struct Restricted {
     ingress: BTreeMap<String, Bypass>,
     /// Those with policies for egress.
     egress: BTreeMap<String, Bypass>,
-    /// The containers that lose `docker_gwbridge` at their next start.
-    until_restart: BTreeSet<String>,
 }
 
 impl Restricted {
@@ -146,10 +144,7 @@ impl Restricted {
         let mut found = Self::default();
         for Container { host_interface, address, published } in containers {
             let Some(pod) = compiler.endpoint(*address).pod else { continue };
-            if published.is_until_restart {
-                found.until_restart.insert(host_interface.clone());
-            }
-            if let Some(bypass) = ingress_bypass(cluster, pod, &published.ports) {
+            if let Some(bypass) = ingress_bypass(cluster, pod, published) {
                 found.ingress.insert(host_interface.clone(), bypass);
             }
             if !cluster.policies_of(pod, Direction::Egress).is_empty() {
@@ -162,30 +157,20 @@ impl Restricted {
 
     /// Sets or ends the warnings about those of the containers that have `others`.
     fn report(&self, others: &OtherInterfaces, notes: &Notes) {
-        let list = |bypasses: &BTreeMap<String, Bypass>, is_wanted: &dyn Fn(&str, &Bypass) -> bool| {
-            let wanted = bypasses.iter().filter(|(name, bypass)| is_wanted(name, bypass));
-            let described =
-                Vec::from_iter(wanted.filter_map(|(name, bypass)| Some(bypass.describe(others.get(name)?))));
+        let list = |bypasses: &BTreeMap<String, Bypass>| {
+            let described = Vec::from_iter(
+                bypasses.iter().filter_map(|(name, bypass)| Some(bypass.describe(others.get(name)?))),
+            );
             (!described.is_empty()).then(|| described.join("; "))
         };
-        let will_close =
-            |name: &str, bypass: &Bypass| self.until_restart.contains(name) && !bypass.ports.is_empty();
-
-        let closing = list(&self.ingress, &will_close).map(|containers| {
-            format!(
-                "policies will close published ports when their containers restart and lose docker_gwbridge: {containers}; \
-                 give each port that must stay open an ingress rule for its clients, or one without `from`"
-            )
-        });
-        notes.set(ProblemKind::ClosingPorts, closing);
-        let exposed = list(&self.ingress, &|name, _| !self.until_restart.contains(name)).map(|containers| {
+        let exposed = list(&self.ingress).map(|containers| {
             format!(
                 "other networks bypass the ingress policies of containers: {containers}; {ONE_NETWORK}, or give a \
                  container that is meant to be public an ingress rule for its port without `from`"
             )
         });
         notes.set(ProblemKind::ExposedContainers, exposed);
-        let unconfined = list(&self.egress, &|_, _| true).map(|containers| {
+        let unconfined = list(&self.egress).map(|containers| {
             format!(
                 "containers can bypass their network policies for egress through another network: {containers}; \
                  {ONE_NETWORK}"

@@ -161,8 +161,6 @@ kinds! {
         UnsavedReferences: Warning,
         /// Containers with policies for ingress have another network, in which no policy applies.
         ExposedContainers: Warning,
-        /// Policies will close a port that Docker still publishes, when its container restarts.
-        ClosingPorts: Warning,
         /// Other peers enforce other policies.
         DifferentPolicies: Warning,
         /// The labels of some containers are unknown or unusable.
