@@ -3,15 +3,14 @@
 //! ```text
 //!   0       1       2               4                              12              16
 //!   +-------+-------+---------------+------------------------------+---------------+----------
-//!   |version| kind  |urgent | TCP   |  nonce, 64 bits              | length, 32    | padding …
+//!   |version| kind  |urgent |unused |  nonce, 64 bits              | length, 32    | padding …
 //!   +-------+-------+---------------+------------------------------+---------------+----------
 //! ```
 //!
 //! A *request* is padded so that it is as long on the underlay as a pod's packet of the given length. The
 //! *reply* has the same nonce and length, and no padding. A *key confirmation* needs no reply: it shows that
 //! the sender has the keys of a new session. In an *urgent* request, byte 2 is 1: packets from the sender's
-//! pods to the receiver may be lost. In a reply, byte 3 is always 1. Without it, an agent of 0.6.0 would
-//! send no [probes in TCP](crate::tcp).
+//! pods to the receiver may be lost. Receivers ignore byte 3, which agents up to 0.7.0 set in a reply.
 
 /// The version of this layout.
 const VERSION: u8 = 1;
@@ -26,7 +25,6 @@ pub const LOSS_PROBE_LEN: u32 = 1;
 const VERSION_OFFSET: usize = 0;
 const KIND_OFFSET: usize = 1;
 const URGENT_OFFSET: usize = 2;
-const ANSWERS_TCP_OFFSET: usize = 3;
 const NONCE_OFFSET: usize = 4;
 const LEN_OFFSET: usize = 12;
 
@@ -112,10 +110,7 @@ impl ProbePacket {
                 bytes[KIND_OFFSET] = KIND_REQUEST;
                 bytes[URGENT_OFFSET] = urgent.into();
             }
-            Kind::Reply => {
-                bytes[KIND_OFFSET] = KIND_REPLY;
-                bytes[ANSWERS_TCP_OFFSET] = 1;
-            }
+            Kind::Reply => bytes[KIND_OFFSET] = KIND_REPLY,
             Kind::KeyConfirmation => bytes[KIND_OFFSET] = KIND_KEY_CONFIRMATION,
         }
         bytes[NONCE_OFFSET..LEN_OFFSET].copy_from_slice(&self.nonce.to_be_bytes());
@@ -149,9 +144,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reply_announces_that_probes_in_tcp_are_answered() {
+    fn unused_byte_is_sent_as_zero_and_ignored() {
         let reply = ProbePacket { kind: Kind::Reply, nonce: 0, len: 0 };
-        assert_eq!(reply.to_bytes()[..4], [1, 2, 0, 1]);
+        let mut bytes = reply.to_bytes();
+        assert_eq!(bytes[..4], [1, 2, 0, 0]);
+        bytes[3] = 1;
+        assert_eq!(ProbePacket::parse(&bytes), Some(reply));
     }
 
     #[test]
