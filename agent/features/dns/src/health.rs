@@ -144,10 +144,9 @@ mod tests {
     }
 
     #[test]
-    fn agent_of_0_5_hides_all_marks_and_obeys_only_its_own() {
-        let marks = [Unhealthy, Starting, Healthy].map(|health| mark([10, 32, 0, 2].into(), health));
-        assert!(marks.iter().all(|mark| mark.name.ends_with(".unhealthy") && mark.address.is_unspecified()));
-        assert_eq!(marks.map(|mark| mark.name == "0a200002.unhealthy"), [true, false, false]);
+    fn marks_keep_the_names_that_peers_read() {
+        let names = [Unhealthy, Starting, Healthy].map(|health| mark([10, 32, 0, 2].into(), health).name);
+        assert_eq!(names, ["0a200002.unhealthy", "0a200002.starting.unhealthy", "0a200002.not.unhealthy"]);
     }
 
     #[test]
