@@ -28,7 +28,6 @@ pub struct NodeStatus {
     /// Whether that address is closed to containers (`weave hide`).
     pub hidden: bool,
     /// Whether the node's own programs are closed to the containers of other nodes, as on a host before `weave expose`.
-    #[serde(default)]
     pub local_only: bool,
     /// The networks that may route packets to pods through this node (`--gateway-clients`). Missing if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

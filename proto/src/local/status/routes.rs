@@ -18,17 +18,14 @@ pub struct RouteStatus {
     /// The exit node through which this node sends new connections. `None` if none works, so that they fail.
     pub active: Option<ExitNode>,
     /// The exit node of each family, for a default route of pods that have both. `active` is the first of them.
-    #[serde(default)]
     pub active_by_family: Option<ActiveByFamily>,
     /// The state of each exit node, in the order of `via`.
     pub exits: Vec<ExitStatus>,
     /// What keeps the agent from applying the route on this node, one sentence each.
-    #[serde(default)]
     pub errors: Vec<String>,
     /// What keeps single containers from using the route, one sentence each with the fix.
     pub problems: Vec<String>,
     /// The networks to which this node is connected, but which its containers reach only by the route.
-    #[serde(default)]
     pub own_networks: Vec<Cidr>,
     /// The node's DNS servers. A default route leaves queries to them alone. Empty for other routes.
     pub resolvers: Vec<IpAddr>,
@@ -59,13 +56,10 @@ pub struct ExitStatus {
     /// Details of a state other than `ready`, such as "it has no route to 192.168.7.0/24".
     pub reason: Option<String>,
     /// Where the route's packets leave it, as it has last reported.
-    #[serde(default)]
     pub uplinks: Vec<Uplink>,
     /// The parts of the destination to which it has lost its way.
-    #[serde(default)]
     pub lost: Vec<Cidr>,
     /// The source addresses that have changed within the last day.
-    #[serde(default)]
     pub source_changes: Vec<SourceChange>,
 }
 
