@@ -286,8 +286,8 @@ pub(super) const fn prefix(block: Cidr) -> (IpAddr, u8) {
     (block.first(), block.prefix())
 }
 
-/// Names a block by its last address, which means the same to the kernel. After a rollback, an agent of 0.6.0 then removes
-/// the rule. It would take one with the first address for its own rule `to POD_CIDR lookup main`, and keep it.
+/// Names a block by its last address, which matches the same packets. A deletion takes the first rule that has the given
+/// attributes, whatever else it has. So deleting `to POD_CIDR lookup main` could otherwise take a group's rule of that priority.
 pub(super) fn destination(block: Cidr) -> (IpAddr, u8) {
     (block.last(), block.prefix())
 }
