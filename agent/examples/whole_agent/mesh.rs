@@ -43,7 +43,8 @@ const PORT: u16 = 6783;
 /// The agent's default range is 10.32.0.0/12.
 const RANGE_START: Ipv4Addr = Ipv4Addr::new(10, 32, 0, 0);
 const RANGE_PREFIX: u8 = 12;
-const FEATURES: Features = Features::REQUIRED.with(Features::FASTDP).with(Features::SPARSE);
+const FEATURES: Features =
+    Features::REQUIRED.with(Features::FASTDP).with(Features::SPARSE).with(Features::NETWORKS);
 
 /// Each peer has links with the peers at these distances in the circle, on both sides.
 const NEAR_DISTANCES: [usize; 2] = [1, 2];

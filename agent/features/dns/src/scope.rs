@@ -316,7 +316,7 @@ impl Scope<'_> {
     }
 
     /// Returns whether the address of an entry is in a network of the client, or belongs to no container. A node
-    /// is in all networks, and so is a container of an older agent.
+    /// is in all networks, and so is a pod of a cluster.
     fn is_visible(&self, listing: &Listing, entry: &NameEntry) -> bool {
         let Some(client) = self.identities.networks_of(self.client) else { return true };
         if entry.container.is_empty() {

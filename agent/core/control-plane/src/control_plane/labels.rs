@@ -51,17 +51,6 @@ impl ControlPlane {
         table
     }
 
-    /// Returns the other peers that run containers without listing their networks, because their agents are
-    /// older. The Nodes of a cluster have only pods.
-    pub fn peers_without_networks(&self) -> BTreeMap<PeerName, Nickname> {
-        let older = self.topology.known_peers().filter(|peer| {
-            peer.name != self.me
-                && !peer.features.has(Features::NETWORKS)
-                && self.shares_policies_with(peer.features)
-        });
-        older.map(|peer| (peer.name, peer.nickname.clone())).collect()
-    }
-
     /// Returns the other peers that enforce policies, and therefore list the labels of their containers.
     /// Each comes with the extra addresses of its node, except those outside its own ranges.
     pub fn labelling_peers(&self) -> BTreeMap<PeerName, Vec<IpAddr>> {

@@ -116,13 +116,18 @@ impl ControlPlane {
         ))
     }
 
-    /// Warns of agents that this one refuses as too old. They can stay in the mesh through a neighbour that
-    /// still accepts them.
+    /// Warns of agents that are too old. One that this agent refuses can stay in the mesh through a neighbour.
+    /// One that only lacks [`Features::NETWORKS`] is not refused, because the Nodes of a cluster lack that too.
     fn release_warning(&self) -> Option<String> {
-        let old = self.reachable_peers().find(|peer| !peer.features.has(Features::REQUIRED))?;
+        let separates = self.topology.own_advertisement().features.has(Features::NETWORKS);
+        let is_old = |features: Features| {
+            !features.has(Features::REQUIRED)
+                || (separates && !features.has(Features::NETWORKS) && self.shares_policies_with(features))
+        };
+        let old = self.reachable_peers().find(|peer| is_old(peer.features))?;
         Some(format!(
-            "{} runs a release of weave before 0.6.0, which does not work in one mesh with this one: upgrade all nodes to \
-             0.6.0 first",
+            "{} runs a release of weave before 0.7.0, which this one does not support, and whose containers are in all \
+             networks: upgrade it, one minor version at a time",
             old.nickname
         ))
     }

@@ -51,9 +51,9 @@ use weave_event_loop::{EventLoopHandle, MembersReceiver};
 use weave_os::changes::ChangedKeys;
 use weave_policy::{ClusterState, Compiler};
 use weave_policy_engine::{PacketHold, PolicyHandle, RemovedContainers};
+use weave_proto::PeerName;
 use weave_proto::identity::IdentityTable;
 use weave_proto::local::cni::AttachmentKey;
-use weave_proto::{Nickname, PeerName};
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_state_files::data_dir::DataFile;
 
@@ -103,7 +103,6 @@ struct MeshSnapshot {
     /// The peers that list their containers, each with its extra addresses.
     peers: BTreeMap<PeerName, Vec<IpAddr>>,
     identities: IdentityTable,
-    older_peers: BTreeMap<PeerName, Nickname>,
     host_names: Arc<node_names::HostNames>,
 }
 
@@ -112,7 +111,6 @@ impl MeshSnapshot {
         Self {
             peers: control_plane.labelling_peers(),
             identities: control_plane.remote_identities(),
-            older_peers: control_plane.peers_without_networks(),
             host_names: node_names::read(control_plane).into(),
         }
     }
@@ -321,9 +319,9 @@ impl<A: AddressAllocator, P: PortManager> HostPolicies<A, P> {
         in_force: Option<FolderPolicies>,
     ) -> Option<EngineUpdate> {
         let EngineState { host_resolvers, changed_containers, sent, known_networks, allowed_outside } = state;
-        let MeshSnapshot { peers, identities, older_peers, host_names } = mesh;
+        let MeshSnapshot { peers, identities, host_names } = mesh;
         let snapshot = self.snapshots.borrow();
-        let containers = Containers { local: own, remote: identities, older_peers };
+        let containers = Containers { local: own, remote: identities };
         let is_separating = containers.need_separation();
         if is_separating && snapshot.is_none() {
             return None;

@@ -5,11 +5,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use weave_control_plane::NodeSnapshot;
 use weave_policy::{Action, ClusterState, Direction, IpBlock, Labels, Peer, Rule, Separation};
-use weave_proto::identity::{COMPOSE_SERVICE, IdentityTable};
+use weave_proto::identity::IdentityTable;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::networks::{Membership, Network, network_labels};
-use weave_proto::text::abridged;
-use weave_proto::{Cidr, Nickname, PeerName};
+use weave_proto::{Cidr, PeerName};
 
 use super::summary::first_of;
 use weave_containers::{LocalContainer, LocalContainers};
@@ -19,15 +18,11 @@ const GROUPS: [(IpAddr, u8); 2] = [
     (IpAddr::V4(Ipv4Addr::new(224, 0, 0, 0)), 4),
     (IpAddr::V6(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0)), 8),
 ];
-/// The most peers that the warning names.
-const MAX_NAMED: usize = 5;
 
 /// The containers of the mesh, at one moment.
 pub(super) struct Containers<'a> {
     pub(super) local: &'a LocalContainers,
     pub(super) remote: &'a IdentityTable,
-    /// The peers whose agents list no networks.
-    pub(super) older_peers: &'a BTreeMap<PeerName, Nickname>,
 }
 
 impl Containers<'_> {
@@ -43,17 +38,16 @@ impl Containers<'_> {
 
     /// Returns the addresses to which the separation applies.
     pub(super) fn separation(&self, me: PeerName, snapshot: &NodeSnapshot) -> Separation {
+        // The Nodes of a cluster list no networks for their pods.
         let mut exempt = Vec::<Cidr>::new();
-        let mut shared = BTreeSet::new();
         for route in &snapshot.dual_stack_table().routes {
             if !self.remote.separating_peers.contains(&route.peer) {
                 exempt.extend(route.ranges.iter().copied());
             }
-            if self.older_peers.contains_key(&route.peer) {
-                shared.extend(route.ranges.iter().copied());
-            }
         }
-        shared.extend(GROUPS.into_iter().filter_map(|(first, prefix)| Cidr::new(first, prefix).ok()));
+        let mut shared = BTreeSet::from_iter(
+            GROUPS.into_iter().filter_map(|(first, prefix)| Cidr::new(first, prefix).ok()),
+        );
         shared.extend([Ipv4Addr::BROADCAST.into(), snapshot.universe.last()].map(Cidr::host));
 
         // Another IPAM plugin may have given a container an address outside the pod CIDR.
@@ -94,16 +88,6 @@ impl Containers<'_> {
             first_of(&Vec::from_iter(list.into_iter().map(LocalContainer::name)))
         };
         let mut warnings = Vec::new();
-        // A project of Compose usually has a network of its own.
-        let has_older_project = self.remote.remote().any(|(peer, container)| {
-            self.older_peers.contains_key(&peer) && container.labels.contains_key(COMPOSE_SERVICE)
-        });
-        if !self.older_peers.is_empty() && (is_separating || has_older_project) {
-            warnings.push(format!(
-                "the containers of {} count as members of all networks, because their agents are older; upgrade them",
-                abridged(self.older_peers.values(), MAX_NAMED)
-            ));
-        }
         if let Some(names) = names(unknown).filter(|_| is_separating) {
             warnings.push(format!(
                 "containers count as members of all networks, because their own are unknown: {names}; restart them"

@@ -169,7 +169,7 @@ kinds! {
         UnconfinedContainers: Warning,
         /// podman does not report its containers' labels.
         PodmanLabels: Warning,
-        /// The networks of some containers are not known, or older agents do not separate them.
+        /// The networks of some containers are not known.
         UnknownNetworks: Warning,
         /// The names of Docker's networks cannot be saved.
         UnsavedNetworks: Warning,

@@ -33,10 +33,18 @@ fn wrong_lists_of_founders_cause_a_warning() {
 
 #[test]
 fn outdated_agent_behind_a_neighbour_causes_a_warning() {
-    for (features, is_warned) in
-        [(Features::REQUIRED, false), (Features(Features::REQUIRED.0 & !Features::ROUTES.0), true)]
-    {
-        let (mut control_plane, now) = (seeded(&[1], &[]), Instant::now());
+    let (node, host) = (Features::REQUIRED, Features::REQUIRED.with(Features::NETWORKS));
+    let (external, old_external) = (host.with(Features::OUTSIDE), node.with(Features::OUTSIDE));
+    // A Node of a cluster has the same features as a host with 0.6.0.
+    for (mine, features, is_warned) in [
+        (node, node, false),
+        (node, Features(node.0 & !Features::ROUTES.0), true),
+        (host, host, false),
+        (host, node, true),
+        (external, node, false),
+        (external, old_external, true),
+    ] {
+        let (mut control_plane, now) = (seeded_with(mine, &[1], &[]), Instant::now());
         let (link, key, addr) = (LinkId(2), PeerKey([2; 32]), ([192, 0, 2, 2], 6783).into());
         let hello = Hello { name: name(2), ..control_plane.topology.hello().clone() };
         let direction = Direction::Inbound;
@@ -44,8 +52,8 @@ fn outdated_agent_behind_a_neighbour_causes_a_warning() {
             LinkUp { link, dial: None, direction, addr, local: None, is_tcp: false, key, nonce: 2, hello },
             now,
         );
-        let advertisements = [(2, Features::REQUIRED, &[1, 3][..]), (3, features, &[2])].map(
-            |(number, features, neighbours)| {
+        let advertisements =
+            [(2, mine, &[1, 3][..]), (3, features, &[2])].map(|(number, features, neighbours)| {
                 let links = neighbours
                     .iter()
                     .map(|&to| AdvertisedLink { peer: name(to), addr, outbound: to < number })
@@ -56,17 +64,20 @@ fn outdated_agent_behind_a_neighbour_causes_a_warning() {
                 let value = Named(sent.name).sign(&advertisement_text(&sent, None)).into();
                 sent.signature = Some(AdvertisementSignature { local: None, value });
                 sent
-            },
-        );
+            });
         control_plane.handle_message(link, Message::Topology(advertisements.into()), now);
         (1..4)
             .for_each(|seconds| control_plane.handle_timeout(now + std::time::Duration::from_secs(seconds)));
         assert!(control_plane.topology.is_reachable(name(3)));
-        assert_eq!(control_plane.warnings().concat().contains("upgrade all nodes to 0.6.0 first"), is_warned);
+        assert_eq!(control_plane.warnings().concat().contains("release of weave before 0.7.0"), is_warned);
     }
 }
 
 pub(crate) fn seeded(seeds: &[u8], known: &[u8]) -> ControlPlane {
+    seeded_with(Features::FASTDP, seeds, known)
+}
+
+fn seeded_with(features: Features, seeds: &[u8], known: &[u8]) -> ControlPlane {
     let universe: Cidr = "10.32.0.0/16".parse().unwrap();
     let saved = |&number: &u8| SavedPeer {
         name: name(number),
@@ -83,7 +94,7 @@ pub(crate) fn seeded(seeds: &[u8], known: &[u8]) -> ControlPlane {
         signer: std::sync::Arc::new(Named(name(1))),
         uid: PeerUid(1),
         nickname: Nickname::lossy("node"),
-        features: Features::FASTDP,
+        features,
         wire: SUPPORTED_VERSIONS,
         targets: Vec::new(),
         discovery: true,

@@ -18,8 +18,8 @@ pub struct Separation {
     /// The addresses whose nodes list the networks of their containers. One that is neither listed nor a node's
     /// shares no network with any container.
     pub separated: BTreeSet<IpBlock>,
-    /// The destinations that are in every network: the ranges of older agents, and the groups of multicast,
-    /// whose receivers decide.
+    /// The destinations that are in every network: the addresses of multicast and broadcast, whose receivers
+    /// decide.
     pub shared: BTreeSet<IpNetwork>,
     /// The labels with the networks of the containers that are no pods, because their other labels are unknown.
     pub unlabelled: BTreeMap<IpAddr, Labels>,

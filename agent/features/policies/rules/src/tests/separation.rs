@@ -16,7 +16,8 @@ fn labels(networks: &[&str]) -> Labels {
 }
 
 /// Puts `x/a` and `x/b` into the internal network `back`, `x/b` and `x/c` into `front`, and the namespace `y` into
-/// `other`. The pods of `z` are on a node with an older agent. 10.9.9.9 is a container of `back` without labels.
+/// `other`. The pods of `z` have unknown networks, and their range is exempt in both directions.
+/// 10.9.9.9 is a container of `back` without labels.
 pub(super) fn separate(cluster: &mut ClusterState) {
     let other = &["other"][..];
     for (name, networks) in [
@@ -30,11 +31,11 @@ pub(super) fn separate(cluster: &mut ClusterState) {
         let pod = pod_mut(cluster, name);
         pod.labels = pod.labels.iter().chain(labels(networks).iter()).collect();
     }
-    let older = "10.3.0.0/16".parse().unwrap();
+    let exempt = "10.3.0.0/16".parse().unwrap();
     cluster.separation = Some(Separation {
         node: "node1".to_owned(),
-        separated: [IpBlock { cidr: "10.0.0.0/8".parse().unwrap(), except: vec![older] }].into(),
-        shared: [older].into(),
+        separated: [IpBlock { cidr: "10.0.0.0/8".parse().unwrap(), except: vec![exempt] }].into(),
+        shared: [exempt].into(),
         unlabelled: ["10.9.9.9", "fd00::a09:909"].map(|it| (it.parse().unwrap(), labels(&["back"]))).into(),
     });
     cluster.label_nodes(NodeNaming::Advertised);
@@ -47,7 +48,7 @@ fn separated_pods() -> ClusterState {
 }
 
 #[test]
-fn containers_need_a_shared_network_unless_their_agent_is_older() {
+fn containers_need_a_shared_network_unless_theirs_are_unknown() {
     let cluster = separated_pods();
     assert_eq!(sources(&cluster, "TCP 80"), "x/b z/a z/b z/c");
     for source in ["10.9.9.9", "10.3.0.9", "192.0.2.2", "203.0.113.9"] {
