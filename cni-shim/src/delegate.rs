@@ -22,7 +22,6 @@ const EXECUTE_BITS: u32 = 0o111;
 pub(crate) struct Delegate<'a> {
     name: &'a str,
     program: PathBuf,
-    environment: &'a Environment,
     input: &'a [u8],
 }
 
@@ -44,11 +43,7 @@ struct PluginError {
 
 impl<'a> Delegate<'a> {
     /// Finds the plugin in CNI_PATH. `input` is the configuration that it gets on standard input.
-    pub(crate) fn find(
-        name: &'a str,
-        environment: &'a Environment,
-        input: &'a [u8],
-    ) -> Result<Self, CniError> {
+    pub(crate) fn find(name: &'a str, environment: &Environment, input: &'a [u8]) -> Result<Self, CniError> {
         if name.contains('/') {
             let msg = format!("ipam.type: {name:?} is not the name of a plugin");
             return Err(CniError::new(ErrorCode::InvalidConfig, msg));
@@ -65,7 +60,7 @@ impl<'a> Delegate<'a> {
             let msg = format!("there is no CNI plugin {name:?} in CNI_PATH {}", dirs.join(":"));
             return Err(CniError::new(ErrorCode::Io, msg));
         };
-        Ok(Self { name, program, environment, input })
+        Ok(Self { name, program, input })
     }
 
     /// Calls ADD and returns the address. Unless the result has exactly one valid address, calls DEL and
@@ -140,7 +135,6 @@ impl<'a> Delegate<'a> {
 
     fn spawn_and_wait(&self, command: &str) -> io::Result<Output> {
         let mut child = Command::new(&self.program)
-            .envs(self.environment.variables())
             .env("CNI_COMMAND", command)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())

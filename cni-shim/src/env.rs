@@ -75,25 +75,6 @@ impl Environment {
         Ok(Self { verb, key, netns, args, path })
     }
 
-    /// Returns the variables that another plugin needs to find the container.
-    pub(crate) fn variables(&self) -> impl Iterator<Item = (&'static str, OsString)> {
-        let path = match std::env::join_paths(&self.path) {
-            Ok(path) => path,
-            // The other plugin needs the path only to call a third one, so it can still succeed.
-            Err(error) => {
-                warn(format_args!("cannot pass CNI_PATH on: {error}"));
-                OsString::new()
-            }
-        };
-        let variables = [
-            ("CNI_CONTAINERID", OsString::from(&self.key.container)),
-            ("CNI_IFNAME", OsString::from(&self.key.interface)),
-            ("CNI_NETNS", OsString::from(&self.netns)),
-            ("CNI_PATH", path),
-        ];
-        variables.into_iter().filter(|(_, value)| !value.is_empty())
-    }
-
     /// Returns the value of a key of CNI_ARGS. `None` if it is missing or empty.
     pub(crate) fn arg(&self, key: &str) -> Option<&str> {
         let found = self.args.iter().find(|(name, _)| name == key);
