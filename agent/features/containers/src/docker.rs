@@ -22,6 +22,7 @@ mod stopping;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Error, Result};
@@ -57,9 +58,21 @@ const MISSING_DNS_INTERVAL: Duration = Duration::from_secs(5);
 /// How long the end of a container waits for its description.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The warnings that the end of a container can clear.
-const CONTAINER_WARNINGS: [ProblemKind; 3] =
-    [ProblemKind::DockerSharedNetwork, ProblemKind::DockerDifferences, ProblemKind::MixedProjects];
+/// The conflicts between containers that the task has found. The end of a container can resolve each.
+#[derive(Default)]
+pub struct Conflicts {
+    shared_network: AtomicBool,
+    differences: AtomicBool,
+    mixed_projects: AtomicBool,
+}
+
+impl Conflicts {
+    fn exist(&self) -> bool {
+        [&self.shared_network, &self.differences, &self.mixed_projects]
+            .iter()
+            .any(|found| found.load(Ordering::Relaxed))
+    }
+}
 
 /// What the task does after a read from Docker's event stream.
 enum AfterEvent {
@@ -86,6 +99,7 @@ pub struct DockerWatch<A, P> {
     pub joined: Arc<Notify>,
     /// `None` while the node has no source of policies.
     pub policy_hash: watch::Receiver<Option<u64>>,
+    pub conflicts: Conflicts,
     pub notes: Notes,
 }
 
@@ -187,10 +201,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
     fn needs_update_after(&self, action: EventAction) -> bool {
         match action {
             EventAction::Start | EventAction::Rename | EventAction::Kill | EventAction::HealthStatus => true,
-            EventAction::Die => {
-                CONTAINER_WARNINGS.into_iter().any(|kind| self.notes.has(kind))
-                    || !self.identities.unattached.borrow().is_empty()
-            }
+            EventAction::Die => self.conflicts.exist() || !self.identities.unattached.borrow().is_empty(),
             EventAction::Other => false,
         }
     }
@@ -232,7 +243,9 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         };
         self.report_to_dns(list, stopping);
         let endpoint_ids = known.ids();
-        self.notes.set(ProblemKind::MixedProjects, compose::mixed_projects_warning(list, &endpoint_ids));
+        let warning = compose::mixed_projects_warning(list, &endpoint_ids);
+        self.conflicts.mixed_projects.store(warning.is_some(), Ordering::Relaxed);
+        self.notes.set(ProblemKind::MixedProjects, warning);
 
         // One container's error must not leave the later ones without names.
         let mut all_named = self.name_networks(list).await;
@@ -252,6 +265,8 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
     /// Ends the warnings that only containers in weave can cause.
     fn forget_containers(&self) {
         self.identities.unattached.send_replace(BTreeMap::new());
+        self.conflicts.shared_network.store(false, Ordering::Relaxed);
+        self.conflicts.mixed_projects.store(false, Ordering::Relaxed);
         self.notes.set(ProblemKind::DockerSharedNetwork, None);
         self.notes.set(ProblemKind::MixedProjects, None);
     }
@@ -312,6 +327,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         loop {
             let hidden = observed.hidden_containers(&table.borrow_and_update());
             let warning = observed.warning(hidden);
+            self.conflicts.differences.store(warning.is_some(), Ordering::Relaxed);
             self.notes.set(ProblemKind::DockerDifferences, warning);
             let warning = observed.missing_dns_warning(&self.identities, self.cni.offers_dns());
             self.notes.set(ProblemKind::MissingDnsOption, warning);

@@ -7,6 +7,7 @@ mod rules;
 mod targets;
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{Mutex, Notify};
@@ -39,6 +40,8 @@ pub struct HostPortTable(Arc<Shared>);
 struct Shared {
     /// The lock is held while the kernel is changed. `None` until the pods are known.
     pods: Mutex<Option<Arc<[HostPorts]>>>,
+    /// Whether the last change of the kernel has failed.
+    has_failed: AtomicBool,
     changed: Notify,
     precedence: Precedence,
     netfilter: Netlink,
@@ -51,6 +54,7 @@ impl HostPortTable {
         let netfilter = Netlink::open_netfilter()?;
         Ok(Self(Arc::new(Shared {
             pods: Mutex::default(),
+            has_failed: AtomicBool::new(false),
             changed: Notify::new(),
             precedence,
             netfilter,
@@ -94,7 +98,7 @@ impl HostPortTable {
     /// Returns whether a pod has a host port, or the last change has failed.
     async fn needs_care(&self) -> bool {
         let has_ports = self.0.pods.lock().await.as_ref().is_some_and(|pods| !pods.is_empty());
-        has_ports || self.0.notes.has(ProblemKind::HostPorts)
+        has_ports || self.0.has_failed.load(Ordering::Relaxed)
     }
 
     async fn repair(&self) {
@@ -112,6 +116,7 @@ impl HostPortTable {
         let written = tokio::task::spawn_blocking(move || apply(&shared.netfilter, &pods, shared.precedence))
             .await
             .unwrap_or_else(|error| Err(write_error(error.into())));
+        self.0.has_failed.store(written.is_err(), Ordering::Relaxed);
         let warning = written.as_ref().err().map(|error| format!("host ports of pods may not work: {error}"));
         self.0.notes.set(ProblemKind::HostPorts, warning);
         written

@@ -25,6 +25,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Keeps the warning up to date. Never returns.
 pub async fn watch(port: u16, names: &'static Names, notes: Notes) {
     let mut checked_generation = None;
+    let mut is_diverted = false;
     loop {
         let has_new_generation = match read_generation().await {
             Ok(current) => {
@@ -40,9 +41,12 @@ pub async fn watch(port: u16, names: &'static Names, notes: Notes) {
         // The legacy iptables have no generation.
         let may_have_new_rules = has_new_generation || has_legacy_nat();
         // A warning must also end when the node's addresses change.
-        if may_have_new_rules || notes.has(ProblemKind::DivertedTcpPort) {
+        if may_have_new_rules || is_diverted {
             match spawn_blocking(move || find_rule(port, names)).await {
-                Ok(rule) => notes.set(ProblemKind::DivertedTcpPort, rule.map(|rule| warning(port, &rule))),
+                Ok(rule) => {
+                    is_diverted = rule.is_some();
+                    notes.set(ProblemKind::DivertedTcpPort, rule.map(|rule| warning(port, &rule)));
+                }
                 Err(error) => tracing::debug!(%error, "the search for DNAT rules has not finished"),
             }
         }

@@ -43,39 +43,27 @@ pub struct LimitWatch {
 impl LimitWatch {
     /// Keeps the warnings up to date. Never returns.
     pub async fn run(self) {
-        let mut is_warning = false;
+        let mut reached = Vec::new();
         let mut timeouts = ReassemblyTimeouts::default();
         // Timeouts before the agent's start do not count.
         timeouts.check(Instant::now());
         loop {
-            weave_os::tick::sleep(if is_warning { WARNING_INTERVAL } else { CHECK_INTERVAL }).await;
-            let mut warnings = self.check_limits().await;
+            weave_os::tick::sleep(if reached.is_empty() { CHECK_INTERVAL } else { WARNING_INTERVAL }).await;
+            let mut warnings = self.check_limits(thresholds(&reached)).await;
             if let Some(shortage) = timeouts.check(Instant::now()) {
                 let (kind, text) = self.describe(shortage).await;
                 warnings.insert(kind, text);
             }
-            is_warning = !warnings.is_empty();
+            reached = warnings.keys().copied().collect();
             for problem_kind in KINDS {
                 self.notes.set(problem_kind, warnings.remove(&problem_kind));
             }
         }
     }
 
-    /// Returns the threshold of each limit, which is lower while that limit has a warning.
-    fn thresholds(&self) -> Thresholds {
-        let percent = |kind| if self.notes.has(kind) { RESOLVED_PERCENT } else { WARNING_PERCENT };
-        Thresholds {
-            connections: percent(ProblemKind::TrackedConnections),
-            masquerade_ports: percent(ProblemKind::MasqueradePorts),
-            neighbours: percent(ProblemKind::Neighbours),
-            fragments: percent(ProblemKind::Fragments),
-        }
-    }
-
     /// Returns a warning for each limit that has reached its threshold, and one if a check has failed.
-    async fn check_limits(&self) -> BTreeMap<ProblemKind, String> {
+    async fn check_limits(&self, thresholds: Thresholds) -> BTreeMap<ProblemKind, String> {
         let root = self.sysctl_root.clone();
-        let thresholds = self.thresholds();
         let found = tokio::task::spawn_blocking(move || shortages(&root, thresholds)).await;
         let mut warnings = BTreeMap::new();
         let mut errors = Vec::new();
@@ -124,6 +112,17 @@ impl LimitWatch {
             }
             Err(error) => format!("the cause cannot be found ({error})"),
         }
+    }
+}
+
+/// Returns the threshold of each limit. It is lower for those that the last check has found `reached`.
+fn thresholds(reached: &[ProblemKind]) -> Thresholds {
+    let percent = |kind| if reached.contains(&kind) { RESOLVED_PERCENT } else { WARNING_PERCENT };
+    Thresholds {
+        connections: percent(ProblemKind::TrackedConnections),
+        masquerade_ports: percent(ProblemKind::MasqueradePorts),
+        neighbours: percent(ProblemKind::Neighbours),
+        fragments: percent(ProblemKind::Fragments),
     }
 }
 

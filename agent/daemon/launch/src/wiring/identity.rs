@@ -122,6 +122,7 @@ impl Wiring {
             socket: settings.dns.docker_api.0.clone(),
             joined,
             policy_hash: policy_hash.clone(),
+            conflicts: Default::default(),
             notes: self.notes.clone(),
         };
         self.spawn_endless("the watch of Docker", EarlyEnd::Unexpected, docker.run());

@@ -1,6 +1,8 @@
 //! Finds the containers of Docker that escape their network policies by using the network of a container in
 //! another namespace.
 
+use std::sync::atomic::Ordering;
+
 use weave_cni_server::{AddressAllocator, PortManager};
 use weave_reporting::notes::ProblemKind;
 
@@ -14,6 +16,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             return;
         }
         let warning = list.iter().find_map(|listed| self.sharing_warning(listed, list));
+        self.conflicts.shared_network.store(warning.is_some(), Ordering::Relaxed);
         self.notes.set(ProblemKind::DockerSharedNetwork, warning);
     }
 

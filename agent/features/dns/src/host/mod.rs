@@ -86,6 +86,7 @@ impl HostDns {
 
     /// Opens the listener as soon as possible, and serves it. Never returns.
     async fn serve(&self, mut routing: RoutingDomain) {
+        let mut interval = CHECK_INTERVAL;
         let (listener, sockets) = loop {
             let reason = match self.open_listener().await {
                 Ok(opened) => break opened,
@@ -97,9 +98,10 @@ impl HostDns {
                 tracing::debug!(%error, "cannot undo the settings of --host-dns");
             }
             self.notes.set(ProblemKind::HostDns, Some(self.warning(&reason)));
-            sleep(RETRY_INTERVAL).await;
+            interval = RETRY_INTERVAL;
+            sleep(interval).await;
         };
-        tokio::join!(listener.serve(sockets), self.keep_configured(&listener, routing));
+        tokio::join!(listener.serve(sockets), self.keep_configured(&listener, routing, interval));
     }
 
     /// Returns when the host has no settings of `--host-dns` any more.
@@ -117,8 +119,9 @@ impl HostDns {
         Ok((Listener::new(Arc::clone(server), self.domain.clone()), sockets))
     }
 
-    /// Restores the host's settings whenever they change. Never returns.
-    async fn keep_configured(&self, listener: &Listener, mut routing: RoutingDomain) {
+    /// Restores the host's settings whenever they change. `interval` applies until the node has an address.
+    /// Never returns.
+    async fn keep_configured(&self, listener: &Listener, mut routing: RoutingDomain, mut interval: Duration) {
         let mut has_failed_before = false;
         loop {
             // Before the node has an address, it has neither devices nor names.
@@ -130,9 +133,10 @@ impl HostDns {
                     Err(_) | Ok(()) => None,
                 };
                 self.notes.set(ProblemKind::HostDns, warning);
+                interval =
+                    if has_failed_before && configured.is_err() { RETRY_INTERVAL } else { CHECK_INTERVAL };
                 has_failed_before = configured.is_err();
             }
-            let interval = if self.notes.has(ProblemKind::HostDns) { RETRY_INTERVAL } else { CHECK_INTERVAL };
             sleep(interval).await;
         }
     }

@@ -64,6 +64,7 @@ impl MembershipMonitor {
     pub async fn run(mut self) -> Result<()> {
         let mut last_role = Role::Member;
         let mut join_deadline = None;
+        let mut is_key_in_place = true;
         loop {
             let file = self.key_file.lock().await;
             let view = self.members.borrow_and_update().clone();
@@ -74,7 +75,7 @@ impl MembershipMonitor {
                 }
                 last_role = role;
 
-                self.check_key(&file, &view, list, role).await;
+                is_key_in_place = self.check_key(&file, &view, list, role).await;
                 self.report_problems(&view, list, role).await;
             }
             drop(file);
@@ -82,8 +83,7 @@ impl MembershipMonitor {
             self.report_ignored_lock(&view);
             self.check_admission(&view, &mut join_deadline)?;
 
-            let has_problem =
-                view.is_restored || view.refusal.is_some() || self.notes.has(ProblemKind::AdminKey);
+            let has_problem = view.is_restored || view.refusal.is_some() || !is_key_in_place;
             tokio::select! {
                 Ok(()) = self.members.changed() => {}
                 () = tokio::time::sleep(if has_problem { PROBLEM_INTERVAL } else { IDLE_INTERVAL }) => {}
@@ -102,11 +102,18 @@ impl MembershipMonitor {
         self.notes.set(ProblemKind::NotLocked, warning);
     }
 
-    /// Reports whether the admin key is on the right node, and passes a key that has returned to the control plane.
-    async fn check_key(&self, file: &AdminKeyFile, view: &MembersView, list: &MemberList, role: Role) {
+    /// Reports and returns whether the admin key is on the right node, and passes a key that has returned to the control plane.
+    async fn check_key(
+        &self,
+        file: &AdminKeyFile,
+        view: &MembersView,
+        list: &MemberList,
+        role: Role,
+    ) -> bool {
         let problem = key_problem(file, list, role);
+        let is_in_place = problem.is_none();
         let control_plane_lacks_key = role == Role::Admin && !view.is_admin;
-        if control_plane_lacks_key && problem.is_none() {
+        if control_plane_lacks_key && is_in_place {
             // The operator may have put the file back. If a step fails, the control plane still lacks the key, and
             // the next check tries again.
             if let Err(error) = self.pass_key_to_control_plane(file).await {
@@ -114,6 +121,7 @@ impl MembershipMonitor {
             }
         }
         self.notes.set(ProblemKind::AdminKey, problem);
+        is_in_place
     }
 
     async fn pass_key_to_control_plane(&self, file: &AdminKeyFile) -> Result<()> {
