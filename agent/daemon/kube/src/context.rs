@@ -42,6 +42,8 @@ pub struct AgentContext {
     pub notes: Notes,
     /// Whether this peer is a confirmed member of the mesh, and so may give addresses to new pods.
     pub membership: watch::Sender<Membership>,
+    /// Whether the IPv6 range of pods contains Services. New pods then get no IPv6 address.
+    pub ipv6_overlaps_services: watch::Sender<bool>,
     /// Receives the routes through other nodes.
     pub routes: RouteFeed,
     /// The queue of the task that enforces network policies. `None` if they are not enforced.

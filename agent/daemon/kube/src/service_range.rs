@@ -38,8 +38,8 @@ impl Cluster {
         Ok(ranges.iter().find_map(|&range| overlap(range, api_server.as_ref(), &cidrs)))
     }
 
-    /// Raises [`ProblemKind::Ipv6Services`] until the IPv6 range contains no Services. While that problem is
-    /// raised, new pods get no IPv6 address. Running pods keep theirs.
+    /// Withholds IPv6 from new pods, and warns, until the IPv6 range contains no Services. Running pods keep
+    /// their addresses.
     ///
     /// `join` makes the same check, but an agent that has joined earlier skips it, even if its IPv6 prefix is
     /// new.
@@ -53,10 +53,12 @@ impl Cluster {
         loop {
             match self.find_service_overlap(&[range]).await {
                 Ok(None) => {
+                    context.ipv6_overlaps_services.send_replace(false);
                     context.notes.set(ProblemKind::Ipv6Services, None);
                     return;
                 }
                 Ok(Some(overlap)) => {
+                    context.ipv6_overlaps_services.send_replace(true);
                     let warning = format!("new pods get no IPv6 address, because {overlap}");
                     context.notes.set(ProblemKind::Ipv6Services, Some(warning));
                     sleep(OVERLAP_INTERVAL).await;

@@ -34,6 +34,7 @@ use weave_controllers::membership::invitation::Inviter;
 use weave_controllers::membership::trust::TrustPlan;
 use weave_controllers::mesh_settings::published::PublishedSettings;
 use weave_controllers::mesh_settings::start::StartSettings;
+use weave_controllers::migration::old_network::OldNetworkFindings;
 use weave_controllers::network::exposure::ExposureSetting;
 use weave_dataplane::driver::TunnelError;
 use weave_diagnose::weave_net;
@@ -140,7 +141,9 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
 
     let shared = SharedHandles { settings: published.subscribe(), node: prepared.node, notes };
     let (mut wiring, channels) = Wiring::new(settings, control_plane, &identity, static_status, shared);
-    wiring.report_obstacles(settings, &trust, tunnel_error.as_deref());
+    let hidden_peer = derived::hidden_peer_warning(settings, &trust.targets);
+    let would_hide_peer = hidden_peer.is_some();
+    wiring.report_obstacles(settings, hidden_peer, tunnel_error.as_deref());
     if let Some(cluster) = &cluster {
         wiring.restore_cluster_state(cluster);
     }
@@ -166,7 +169,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     wiring.spawn_node_sync(settings, node_parts, &traffic)?;
 
     let directory = wiring.spawn_directory(settings)?;
-    wiring.spawn_host_dns(settings, &directory);
+    wiring.spawn_host_dns(settings, &directory, would_hide_peer);
     if settings.kubernetes.kubernetes {
         wiring.serve_pods(settings, &traffic)?;
     } else {
@@ -178,6 +181,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
             policy_sources: prepared.policy_sources,
             follower: FollowerParts { start, published, tunnel_error },
             dns_services: directory.dns.as_ref().map(|dns| dns.services.clone()),
+            dns_server: directory.dns.as_ref().map(|dns| Arc::clone(&dns.server)),
         };
         wiring.serve_containers(settings, parts, &traffic)?;
     }
@@ -256,6 +260,10 @@ struct Wiring {
     identities: Identities,
     log_access: LogAccess,
     membership: watch::Sender<Membership>,
+    /// Whether the IPv6 range of pods contains Services. Always false outside Kubernetes.
+    ipv6_overlaps_services: watch::Sender<bool>,
+    /// Stays empty unless the cluster migrates.
+    old_network: watch::Sender<OldNetworkFindings>,
 }
 
 /// The handles of [`Wiring`] that exist before it.
@@ -353,6 +361,8 @@ impl Wiring {
             log_access: LogAccess::new(identity.clone(), members.subscribe()),
             identities,
             membership: watch::Sender::new(Membership::Confirmed),
+            ipv6_overlaps_services: watch::Sender::new(false),
+            old_network: watch::Sender::default(),
         };
         let channels = Channels {
             core: Core {
@@ -373,8 +383,13 @@ impl Wiring {
     }
 
     /// Shows the settings that cannot have their effect on this node.
-    fn report_obstacles(&self, settings: &Settings, trust: &TrustPlan, tunnel_error: Option<&TunnelError>) {
-        self.notes.set(ProblemKind::HiddenPeerName, derived::hidden_peer_warning(settings, &trust.targets));
+    fn report_obstacles(
+        &self,
+        settings: &Settings,
+        hidden_peer: Option<String>,
+        tunnel_error: Option<&TunnelError>,
+    ) {
+        self.notes.set(ProblemKind::HiddenPeerName, hidden_peer);
         if let Some(error) = tunnel_error
             && derived::always_carries_packets(settings)
         {

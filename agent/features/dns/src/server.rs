@@ -16,6 +16,7 @@ mod udp;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Message, ResponseCode};
@@ -92,6 +93,7 @@ pub struct Server {
     notes: Notes,
     /// Where the server listens. `None` while it has no sockets.
     address: watch::Sender<Option<IpAddr>>,
+    has_bind_failed: AtomicBool,
     forwarded: Pool,
     connections: Pool,
     rates: QueryRates,
@@ -112,6 +114,7 @@ impl Server {
             replies: watch::Sender::default(),
             notes,
             address,
+            has_bind_failed: AtomicBool::new(false),
             forwarded: Pool::new(MAX_FORWARDED, Quota::ForwardedQueries, excess.clone()),
             connections: Pool::new(MAX_CONNECTIONS.into(), Quota::Connections, excess.clone()),
             rates: QueryRates::new(excess.clone(), Instant::now()),
@@ -122,6 +125,11 @@ impl Server {
     /// Returns where the server listens.
     pub fn address(&self) -> Option<IpAddr> {
         *self.address.borrow()
+    }
+
+    /// Returns whether the last attempt to open the sockets has failed. That is false before the first one.
+    pub fn has_bind_failed(&self) -> bool {
+        self.has_bind_failed.load(Ordering::Relaxed)
     }
 
     /// Returns the peers whose names are served: the reachable ones, and those that `liveness.rs` still
@@ -183,7 +191,9 @@ impl Server {
 
     async fn serve_at(self: &Arc<Self>, address: IpAddr) {
         let (udp, tcp) = loop {
-            match bind((address, PORT).into(), MAX_CONNECTIONS.into()) {
+            let bound = bind((address, PORT).into(), MAX_CONNECTIONS.into());
+            self.has_bind_failed.store(bound.is_err(), Ordering::Relaxed);
+            match bound {
                 Ok(sockets) => break sockets,
                 Err(error) => self.notes.set(ProblemKind::DnsSockets, Some(bind_warning(address, &error))),
             }

@@ -5,6 +5,7 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use tokio::sync::watch;
 use tokio::time::error::Elapsed;
 use weave_cni_server::{AddressAllocator as _, AddressError};
 use weave_control_plane::ControlPlane;
@@ -12,6 +13,7 @@ use weave_controllers::attachment::adapters::{AllocatorAdapter, unexpected};
 use weave_controllers::directory::DirectoryAdapter;
 use weave_controllers::membership::invitation::Inviter;
 use weave_controllers::membership::locked::MemberCommands;
+use weave_controllers::migration::old_network::OldNetworkFindings;
 use weave_controllers::network::exposure::ExposureSetting;
 use weave_event_loop::{EarlierTargets, EventLoopError, EventLoopHandle, internal};
 use weave_flow_collector::LogAccess;
@@ -26,7 +28,6 @@ use weave_proto::local::members::{MembersAnswer, MembersRequest, SecretText};
 use weave_proto::local::migration::{MigrationStatus, OldNetwork};
 use weave_proto::peer::Query;
 use weave_proto::{Cidr, PeerName};
-use weave_reporting::notes::Notes;
 use weave_settings::KubernetesSettings;
 use weave_status::answers::policies::Resolved;
 use weave_status::peers::{admin_name, locked_membership};
@@ -45,11 +46,11 @@ pub struct ControlAdapter {
     pub directory: DirectoryAdapter,
     /// The network from which the cluster migrates.
     pub old_network: Option<OldNetwork>,
+    pub old_network_findings: watch::Receiver<OldNetworkFindings>,
     /// The pod CIDR.
     pub range: Cidr,
     /// Sends queries to peers, and signs those that need it.
     pub access: LogAccess,
-    pub notes: Notes,
     pub inviter: Inviter,
     pub members: MemberCommands,
     pub kubernetes: KubernetesSettings,
@@ -212,7 +213,13 @@ impl Control for ControlAdapter {
     }
 
     async fn migration(&self) -> Result<MigrationStatus, Failure> {
-        weave_kube::migration_status(&self.kubernetes, self.old_network, self.range, &self.notes).await
+        weave_kube::migration_status(
+            &self.kubernetes,
+            self.old_network,
+            self.range,
+            &self.old_network_findings,
+        )
+        .await
     }
 
     async fn service(&self, namespace: &str, name: &str) -> Result<ServiceAddress, Failure> {

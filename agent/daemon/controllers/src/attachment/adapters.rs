@@ -6,6 +6,7 @@
 
 use std::error::Error;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -20,7 +21,7 @@ use weave_node::spec::Exposure;
 use weave_policy_engine::PolicyHandle;
 use weave_proto::local::cni::{AttachmentKey, HostPorts, PodPort};
 use weave_proto::{Cidr, Names};
-use weave_reporting::notes::{Notes, ProblemKind};
+use weave_reporting::notes::ProblemKind;
 use weave_status::StatusReceiver;
 use weave_status::applied::AppliedHandle;
 
@@ -64,8 +65,10 @@ pub struct NodeAdapter {
     pub is_ipv6_only: bool,
     pub has_multicast: bool,
     pub dns_domain: Option<String>,
+    pub dns_server: Option<Arc<weave_dns::Server>>,
     pub exposure: watch::Receiver<Exposure>,
-    pub notes: Notes,
+    /// Whether the IPv6 range of pods contains Services. New pods then get no IPv6 address.
+    pub ipv6_overlaps_services: watch::Receiver<bool>,
 }
 
 /// The workloads to which network policies apply, if the agent enforces any.
@@ -221,8 +224,8 @@ impl PortManager for NodeAdapter {
 
     fn bridge(&self) -> Result<BridgeInfo, PortError> {
         let bridge = self.node.bridge().ok_or(PortError::NoBridge)?;
-        let is_dns_open =
-            *self.exposure.borrow() != Exposure::Hidden && !self.notes.has(ProblemKind::DnsSockets);
+        let has_bind_failed = self.dns_server.as_ref().is_some_and(|server| server.has_bind_failed());
+        let is_dns_open = *self.exposure.borrow() != Exposure::Hidden && !has_bind_failed;
         Ok(BridgeInfo {
             name: self.names.bridge.to_owned(),
             index: bridge.bridge_index,
@@ -253,8 +256,7 @@ impl PortManager for NodeAdapter {
 
     fn bridge_for_new_pods(&self) -> Result<BridgeInfo, PortError> {
         let mut bridge = self.bridge()?;
-        // New pods get no IPv6 address while the status warns that their range contains Services.
-        if self.notes.has(ProblemKind::Ipv6Services) {
+        if *self.ipv6_overlaps_services.borrow() {
             bridge.ipv6 = None;
         }
         Ok(bridge)

@@ -8,6 +8,7 @@ use std::{fs, io};
 use anyhow::{Result, ensure};
 use tokio::io::AsyncReadExt as _;
 use tokio::net::TcpStream;
+use tokio::sync::watch;
 use weave_diagnose::weave_net;
 use weave_node::net::{overlap, own};
 use weave_proto::local::migration::{OldNetwork, OldNetworkKind};
@@ -46,15 +47,29 @@ pub fn check_names(chosen: &Names, data_dir: &Path) -> Result<()> {
     Ok(weave_net::ensure_stopped(data_dir)?)
 }
 
-/// Warns while the migration would cut pods off or end their encryption. `encrypts` is true if this agent
-/// does. Never returns.
-pub async fn watch(old: OldNetwork, names: &'static Names, encrypts: bool, notes: Notes) {
+/// What `weave migrate` must know about the old network on this node.
+#[derive(Debug, Clone, Default)]
+pub struct OldNetworkFindings {
+    /// Why the pods of the two networks could not reach each other.
+    pub obstacle: Option<String>,
+    /// Why the packets of pods would no longer be encrypted.
+    pub lost_encryption: Option<String>,
+}
+
+/// Publishes `findings` and warns while the migration would cut pods off or end their encryption. `encrypts` is
+/// true if this agent does. Never returns.
+pub async fn watch(
+    old: OldNetwork,
+    names: &'static Names,
+    encrypts: bool,
+    findings: watch::Sender<OldNetworkFindings>,
+    notes: Notes,
+) {
     loop {
         if old.kind == OldNetworkKind::Flannel {
-            notes.set(
-                ProblemKind::OldNetworkRoutes,
-                tokio::task::block_in_place(|| route_warning(old, names)),
-            );
+            let obstacle = tokio::task::block_in_place(|| route_warning(old, names));
+            findings.send_modify(|found| found.obstacle.clone_from(&obstacle));
+            notes.set(ProblemKind::OldNetworkRoutes, obstacle);
         }
         // This warning stays when the old network is removed, until the agent restarts.
         if !encrypts && is_encrypted(old.kind).await {
@@ -62,6 +77,7 @@ pub async fn watch(old: OldNetwork, names: &'static Names, encrypts: bool, notes
                 "{old} encrypts the packets of pods, but weave does not: {}",
                 ENCRYPT.advice_for_this_node("true")
             );
+            findings.send_modify(|found| found.lost_encryption = Some(warning.clone()));
             notes.set(ProblemKind::OldNetworkEncryption, Some(warning));
         }
         tokio::time::sleep(WATCH_INTERVAL).await;

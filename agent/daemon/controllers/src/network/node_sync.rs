@@ -77,6 +77,8 @@ pub struct NodeHandles {
     pub allocations: Allocations,
     pub attachments: AttachmentFiles,
     pub snapshots: watch::Receiver<Option<NodeSnapshot>>,
+    /// Whether new pods get no IPv6 address, because their range contains Services.
+    pub ipv6_overlaps_services: watch::Receiver<bool>,
     pub status: watch::Sender<NodeStatus>,
     /// Receives the reason if no pod can start.
     pub notes: Notes,

@@ -4,12 +4,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use kube::{Api, Client};
+use tokio::sync::watch;
+use weave_controllers::migration::old_network::OldNetworkFindings;
 use weave_event_loop::internal;
 use weave_policy::v1;
 use weave_proto::Cidr;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::migration::{MigratingNode, MigrationStatus, OldNetwork};
-use weave_reporting::notes::{Notes, ProblemKind};
 use weave_settings::KubernetesSettings;
 
 use super::{is_labelled, is_ready, is_skipped};
@@ -27,7 +28,7 @@ pub async fn migration_status(
     settings: &KubernetesSettings,
     from: Option<OldNetwork>,
     range: Cidr,
-    notes: &Notes,
+    findings: &watch::Receiver<OldNetworkFindings>,
 ) -> Result<MigrationStatus, Failure> {
     let server = if settings.kubernetes { settings.api_server() } else { None };
     let (Some(server), Some(from)) = (server, from) else {
@@ -38,9 +39,7 @@ pub async fn migration_status(
     let mut nodes = list_nodes(client.clone()).await.map_err(internal)?;
     count_pods(client, &mut nodes, PodCidrs { old: from.range, new: range }).await.map_err(internal)?;
 
-    let problems = notes.subscribe();
-    let obstacle = problems.borrow().get(&ProblemKind::OldNetworkRoutes).cloned();
-    let warning = problems.borrow().get(&ProblemKind::OldNetworkEncryption).cloned();
+    let OldNetworkFindings { obstacle, lost_encryption: warning } = findings.borrow().clone();
     Ok(MigrationStatus { from, nodes: nodes.into_values().collect(), obstacle, warning })
 }
 

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use weave_controllers::directory::DirectoryAdapter;
 use weave_dns::HostDns;
-use weave_reporting::notes::ProblemKind;
 use weave_settings::Settings;
 
 use super::Wiring;
@@ -12,12 +11,18 @@ use super::tasks::EarlyEnd;
 
 impl Wiring {
     /// Starts the task also without the option, because it undoes the changes of an earlier start.
-    pub(super) fn spawn_host_dns(&mut self, settings: &Settings, directory: &DirectoryAdapter) {
+    /// `would_hide_peer` is true if the node dials a name in the mesh's domain. The option then has no effect.
+    pub(super) fn spawn_host_dns(
+        &mut self,
+        settings: &Settings,
+        directory: &DirectoryAdapter,
+        would_hide_peer: bool,
+    ) {
         if settings.kubernetes.kubernetes && !settings.dns.host_dns {
             return;
         }
         let task = HostDns {
-            is_enabled: settings.dns.host_dns && !self.notes.has(ProblemKind::HiddenPeerName),
+            is_enabled: settings.dns.host_dns && !would_hide_peer,
             server: directory.dns.as_ref().map(|dns| Arc::clone(&dns.server)),
             domain: settings.network.dns_domain.clone(),
             server_resolv_conf: settings.dns.resolv_conf.clone(),

@@ -80,6 +80,7 @@ impl Wiring {
             former_peer,
             notes: self.notes.clone(),
             membership: self.membership.clone(),
+            ipv6_overlaps_services: self.ipv6_overlaps_services.clone(),
             routes: self.routes.clone(),
             policy_changes,
             policies: traffic.policies.clone(),

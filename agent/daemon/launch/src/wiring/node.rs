@@ -123,6 +123,7 @@ impl Wiring {
             exposure: self.exposure.subscribe(),
             identities: self.identities.clone(),
             snapshots: self.snapshots.clone(),
+            ipv6_overlaps_services: self.ipv6_overlaps_services.subscribe(),
             status: parts.status,
             notes: self.notes.clone(),
             inputs: self.inputs.clone(),

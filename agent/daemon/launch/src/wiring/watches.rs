@@ -43,7 +43,13 @@ impl Wiring {
         if let Some(old) = settings.migration.migrate_from {
             let proc_sys = settings.paths.proc_sys.clone();
             let encrypts = settings.network.encrypt.is_always();
-            let task = old_network::watch(old, settings.names, encrypts, self.notes.clone());
+            let task = old_network::watch(
+                old,
+                settings.names,
+                encrypts,
+                self.old_network.clone(),
+                self.notes.clone(),
+            );
             self.spawn_endless("the watch of the old network", EarlyEnd::Unexpected, task);
             let task = old_network::keep_reverse_path_loose(old, proc_sys, self.notes.clone());
             self.spawn_endless("the settings of the old network", EarlyEnd::Unexpected, task);

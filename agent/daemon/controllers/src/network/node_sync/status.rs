@@ -68,9 +68,7 @@ impl NodeSync {
         let full_bridge = if health.is_bridge_full { Some(names::BRIDGE_FULL.to_owned()) } else { None };
         self.handles.notes.set(ProblemKind::FullBridge, full_bridge);
 
-        // The Kubernetes task raises this problem, and new pods get no IPv6 address while it is raised.
-        let overlaps_services = self.handles.notes.has(ProblemKind::Ipv6Services);
-        let lacks_ipv6 = self.ipv6.is_refused() || overlaps_services;
+        let lacks_ipv6 = self.ipv6.is_refused() || *self.handles.ipv6_overlaps_services.borrow();
         let text =
             "pods can have no IPv6 address, and --ipv6-only is set: the warning about IPv6 has the reason";
         let refusal = if self.config.is_ipv6_only && lacks_ipv6 { Some(text.to_owned()) } else { None };
