@@ -7,22 +7,15 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use weave_proto::local::status::NodeStatus;
 use weave_proto::peer::members::{MemberList, PolicyHash};
-use weave_reporting::notes::{Notes, ProblemKind};
+use weave_reporting::holds::{Hold, Holds};
 use weave_settings::table::{Setting, Values};
+
+use crate::StatusSnapshot;
+use crate::problems::Problems;
 
 /// How long a new container waits. It covers the comparison with a peer, and the delay of a restart in a
 /// large mesh.
 const HOLD_TIMEOUT: Duration = Duration::from_secs(20);
-
-/// The problems that hold new containers. The addresses of a node that is not admitted may belong to others
-/// by now.
-const HOLDS: [ProblemKind; 5] = [
-    ProblemKind::NotAdmitted,
-    ProblemKind::AwaitedSettings,
-    ProblemKind::MissingPolicyFiles,
-    ProblemKind::MissingPolicyDir,
-    ProblemKind::MissingRoutes,
-];
 
 /// Whether a node works with the settings and policies of a list.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -37,13 +30,8 @@ pub enum Applied {
 
 /// Why new containers must still wait.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{note}")]
-pub struct HoldError {
-    /// The problem that holds them.
-    pub kind: ProblemKind,
-    /// How the status describes that problem.
-    note: String,
-}
+#[error("{0}")]
+pub struct HoldError(String);
 
 /// The parts of a list that a node must apply.
 #[derive(Debug, PartialEq)]
@@ -74,12 +62,12 @@ struct Outcome {
 #[derive(Debug, Clone, Default)]
 pub struct AppliedHandle {
     last: watch::Sender<Option<Outcome>>,
-    notes: Notes,
+    holds: Holds,
 }
 
 impl AppliedHandle {
-    pub fn new(notes: Notes) -> Self {
-        Self { last: watch::Sender::default(), notes }
+    pub fn new(holds: Holds) -> Self {
+        Self { last: watch::Sender::default(), holds }
     }
 
     pub fn publish(&self, list: &MemberList, result: Applied) {
@@ -88,30 +76,22 @@ impl AppliedHandle {
 
     /// Holds new containers for `reason`, which makes the node not ready. `None` releases them.
     pub fn hold(&self, reason: Option<&str>) {
-        self.notes.show(ProblemKind::AwaitedSettings, reason.map(str::to_owned));
+        self.holds.set_quietly(Hold::Settings, reason.map(str::to_owned));
     }
 
     /// Waits until containers may be attached. After a time limit, returns why they may not.
     pub async fn wait_for_release(&self) -> Result<(), HoldError> {
-        let mut notes = self.notes.subscribe();
-        let released = notes.wait_for(|notes| !HOLDS.iter().any(|kind| notes.contains_key(kind)));
-        if let Ok(Ok(_)) = tokio::time::timeout(HOLD_TIMEOUT, released).await {
+        if tokio::time::timeout(HOLD_TIMEOUT, self.holds.released()).await.is_ok() {
             return Ok(());
         }
-
-        for kind in HOLDS {
-            if let Some(note) = self.note(kind) {
-                return Err(HoldError { kind, note });
-            }
-        }
-        // The hold has ended together with the time limit.
-        Ok(())
+        // The hold may have ended together with the time limit.
+        self.holds.first_reason().map_or(Ok(()), |reason| Err(HoldError(reason)))
     }
 
     /// Returns how far the node is with a list. It has applied the list when the kernel has the settings, the
     /// policies and the routes.
-    pub fn state(&self, list: &MemberList, node: &NodeStatus) -> Applied {
-        if let Some(reason) = self.note(ProblemKind::AwaitedSettings) {
+    pub fn state(&self, list: &MemberList, status: &StatusSnapshot) -> Applied {
+        if let Some(reason) = self.holds.reason(Hold::Settings) {
             return Applied::Pending(reason);
         }
         let result = match &*self.last.borrow() {
@@ -122,6 +102,7 @@ impl AppliedHandle {
             return result;
         }
 
+        let node = &status.node;
         if let Some(reason) = kernel_delay(node) {
             return Applied::Pending(reason.to_owned());
         }
@@ -130,23 +111,15 @@ impl AppliedHandle {
             Ok(_) => return Applied::Pending("the agent is applying the routes".to_owned()),
             Err(error) => return Applied::Failed(error.to_string()),
         }
-        self.obstacle(&list.settings.value).map_or(Applied::Yes, Applied::Failed)
+        obstacle(&list.settings.value, &status.found).map_or(Applied::Yes, Applied::Failed)
     }
+}
 
-    /// Returns a problem of this node that leaves one of the settings without its effect.
-    fn obstacle(&self, settings: &Values) -> Option<String> {
-        let mut relevant = settings.keys().filter_map(|name| Setting::named(name)?.obstacle);
-        relevant.find_map(|kind| self.note(kind))
-    }
-
-    /// Returns whether the last write to the store has failed.
-    pub fn has_unsaved_state(&self) -> bool {
-        self.notes.has(ProblemKind::Store)
-    }
-
-    fn note(&self, kind: ProblemKind) -> Option<String> {
-        self.notes.subscribe().borrow().get(&kind).cloned()
-    }
+/// Returns a problem of this node that leaves one of the settings without its effect.
+fn obstacle(settings: &Values, problems: &Problems) -> Option<String> {
+    let mut relevant = settings.keys().filter_map(|name| Setting::named(name)?.obstacle);
+    let problem = relevant.find_map(|kind| problems.iter().find(|problem| problem.kind == kind))?;
+    Some(problem.sentences().join("; "))
 }
 
 /// Returns why the kernel lacks the desired state. `None` if it has it.
@@ -167,10 +140,12 @@ mod tests {
 
     #[tokio::test]
     async fn revoked_node_attaches_no_container() {
-        let notes = Notes::default();
-        let applied = AppliedHandle::new(notes.clone());
+        let holds = Holds::default();
+        let applied = AppliedHandle::new(holds.clone());
         assert_eq!(applied.wait_for_release().await, Ok(()));
-        notes.set(ProblemKind::NotAdmitted, Some("revoked".to_owned()));
+        holds.set(Hold::Admission, Some("revoked".to_owned()));
         assert_eq!(applied.wait_for_release().now_or_never(), None);
+        holds.set(Hold::Admission, None);
+        assert_eq!(applied.wait_for_release().now_or_never(), Some(Ok(())));
     }
 }

@@ -46,6 +46,8 @@ pub struct Executor {
     pub rejoin: mpsc::Sender<()>,
     /// Returns resolved names to the event loop.
     pub inputs: mpsc::Sender<Input>,
+    /// Whether the last write to the store has failed.
+    pub is_unsaved: watch::Sender<bool>,
     pub notes: Notes,
 }
 

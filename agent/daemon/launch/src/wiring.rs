@@ -51,6 +51,7 @@ use weave_proto::PeerName;
 use weave_proto::local::status::NodeStatus;
 use weave_proto::peer::directory::Directory;
 use weave_proto::peer::exits::ExitListing;
+use weave_reporting::holds::Holds;
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_settings::resolve::Resolved;
 use weave_settings::{PathSettings, Settings};
@@ -254,6 +255,7 @@ struct Wiring {
     label_changes: watch::Receiver<()>,
     shutdown: watch::Receiver<bool>,
     exposure: ExposureSetting,
+    holds: Holds,
     applied: AppliedHandle,
     /// `None` in Kubernetes, which has its own DNS.
     dns_names: Option<NameRegistry>,
@@ -324,7 +326,8 @@ impl Wiring {
         let (effect_sender, effects) = mpsc::channel(EFFECTS);
         let (hello, hello_reader) = watch::channel(control_plane.topology().hello().clone());
         let members = watch::Sender::new(control_plane.members().clone());
-        let routes = routes::first_routes(settings, control_plane.members(), &notes);
+        let holds = Holds::new(notes.clone());
+        let routes = routes::first_routes(settings, control_plane.members(), &holds, &notes);
         let (snapshots, snapshot_reader) = watch::channel(None);
         let (stop, stop_requests) = mpsc::channel(1);
         let (rejoin, rejoin_requests) = mpsc::channel(1);
@@ -342,7 +345,8 @@ impl Wiring {
             settings: published_settings,
             tcp_port,
             exposure: ExposureSetting::load(&data_dir, settings.kubernetes.kubernetes),
-            applied: AppliedHandle::new(notes.clone()),
+            applied: AppliedHandle::new(holds.clone()),
+            holds,
             attachments: AttachmentFiles::new(&data_dir).reporting_to(&notes),
             allocations: event_loop.allocations(),
             paths: Paths { run_dir, data_dir, names: settings.names },

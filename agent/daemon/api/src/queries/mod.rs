@@ -58,6 +58,8 @@ pub struct Responder {
     pub members: MembersReceiver,
     pub settings: watch::Receiver<Resolved>,
     pub applied: AppliedHandle,
+    /// Whether the last write to the store has failed.
+    pub is_unsaved: watch::Receiver<bool>,
     pub event_loop: EventLoopHandle,
     pub checker: Arc<Checker>,
     pub trust: MeshTrust,
@@ -132,8 +134,8 @@ impl Responder {
         Some(ListProgress {
             admin_key: list.admin_key,
             seen: list.seen.clone(),
-            applied: self.applied.state(&list, &status.node),
-            is_unsaved: self.applied.has_unsaved_state(),
+            applied: self.applied.state(&list, &status),
+            is_unsaved: *self.is_unsaved.borrow(),
         })
     }
 

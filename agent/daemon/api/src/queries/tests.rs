@@ -40,13 +40,15 @@ async fn status_has_the_own_links_only_and_unknown_queries_are_refused() {
         status: receiver,
         members: watch::channel(Default::default()).1,
         applied: AppliedHandle::default(),
+        is_unsaved: watch::channel(false).1,
         event_loop,
         checker,
         trust: MeshSecrets::new(&Secrets::public(), &identity).1,
         access: LogAccess::new(identity, watch::Sender::default().subscribe()),
         tracer,
         flow_log: FlowLogHandle::default(),
-        exits: ExitsHandle::new(RouteFeed::new("unused".as_ref(), &Default::default())).0,
+        exits: ExitsHandle::new(RouteFeed::new("unused".as_ref(), &Default::default(), &Default::default()))
+            .0,
         identities: Identities::new(false),
         traced: TracedDestination::default(),
     };

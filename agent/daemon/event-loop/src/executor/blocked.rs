@@ -38,6 +38,7 @@ impl Blocked {
         // A new link starts with the whole state, so messages for closed links are not needed.
         self.delayed_messages.retain(|&link, _| executor.peers.has(link));
         if self.reason != reason {
+            executor.is_unsaved.send_replace(true);
             executor.notes.set(ProblemKind::Store, Some(format!("no address can be given out: {reason}")));
             self.reason = reason;
         }
@@ -45,6 +46,7 @@ impl Blocked {
 
     /// Carries out the delayed effects after a successful commit.
     pub(super) fn release(self, executor: &Executor) {
+        executor.is_unsaved.send_replace(false);
         executor.notes.set(ProblemKind::Store, None);
         for (link, mut queue) in self.delayed_messages {
             while let Some(message) = queue.pop() {

@@ -47,7 +47,8 @@ impl Wiring {
 
         // The control plane limits the number of queries.
         let (queries, asked) = mpsc::unbounded_channel();
-        let responder = self.responder(peers.mesh_trust(), traffic);
+        let is_unsaved = watch::Sender::new(false);
+        let responder = self.responder(peers.mesh_trust(), is_unsaved.subscribe(), traffic);
         self.spawn_endless("the answers to other peers", EarlyEnd::ExecutorGone, responder.run(asked));
 
         let executor = Executor {
@@ -61,6 +62,7 @@ impl Wiring {
             port: core.default_port,
             rejoin: core.rejoin,
             inputs: self.inputs.clone(),
+            is_unsaved,
             notes: self.notes.clone(),
         };
         let work = run_executor(core.effects, executor, self.shutdown.clone());
@@ -72,7 +74,12 @@ impl Wiring {
         });
     }
 
-    fn responder(&self, trust: MeshTrust, traffic: &TrafficHandles) -> Responder {
+    fn responder(
+        &self,
+        trust: MeshTrust,
+        is_unsaved: watch::Receiver<bool>,
+        traffic: &TrafficHandles,
+    ) -> Responder {
         let event_loop = self.event_loop.clone();
         let ask: AskPeer = Box::new(move |peer, query, timeout| {
             let event_loop = event_loop.clone();
@@ -82,6 +89,7 @@ impl Wiring {
             status: self.status.clone(),
             settings: self.settings.clone(),
             applied: self.applied.clone(),
+            is_unsaved,
             members: self.members.clone(),
             event_loop: self.event_loop.clone(),
             checker: Arc::new(Checker::new(self.paths.names, self.status.clone(), ask, self.node.clone())),

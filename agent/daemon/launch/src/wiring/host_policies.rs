@@ -59,7 +59,7 @@ impl Wiring {
             label_changes: self.label_changes.clone(),
             node: self.node.clone(),
             is_compared,
-            notes: self.notes.clone(),
+            holds: self.holds.clone(),
         };
         self.spawn("the policies of the peers", task.run());
         receiver
@@ -89,6 +89,7 @@ impl Wiring {
             members: self.members.clone(),
             references_file: POLICY_REFERENCES.at(&settings.paths.data_dir).reporting_to(&self.notes),
             resolv_conf: settings.dns.resolv_conf.clone(),
+            holds: self.holds.clone(),
             notes: self.notes.clone(),
         };
         self.spawn("the folder of policies", task.start(folder, mesh_policies));

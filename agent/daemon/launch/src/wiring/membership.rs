@@ -46,6 +46,7 @@ impl Wiring {
             event_loop: self.event_loop.clone(),
             members: self.members.clone(),
             status: self.status.clone(),
+            holds: self.holds.clone(),
             notes: self.notes.clone(),
             key_file: Arc::clone(&commands.key_file),
             expects_lock: commands.settings.identity.locked,

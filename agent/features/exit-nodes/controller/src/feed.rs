@@ -8,6 +8,7 @@ use std::path::Path;
 use tokio::sync::watch;
 use weave_exit_routes::{RouteList, stored};
 use weave_proto::peer::members::MemberList;
+use weave_reporting::holds::{Hold, Holds};
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_state_files::data_dir::{DataFile, ROUTES, json};
 
@@ -22,14 +23,15 @@ pub struct RouteFeed {
     sender: watch::Sender<Option<RouteList>>,
     /// Keeps a cluster's routes for a start without the API server.
     file: DataFile,
+    holds: Holds,
     notes: Notes,
 }
 
 impl RouteFeed {
     /// Returns a feed whose routes are not known yet.
-    pub fn new(data_dir: &Path, notes: &Notes) -> Self {
+    pub fn new(data_dir: &Path, holds: &Holds, notes: &Notes) -> Self {
         let file = ROUTES.at(data_dir).reporting_to(notes);
-        Self { sender: watch::Sender::new(None), file, notes: notes.clone() }
+        Self { sender: watch::Sender::new(None), file, holds: holds.clone(), notes: notes.clone() }
     }
 
     pub fn subscribe(&self) -> RoutesReceiver {
@@ -44,7 +46,7 @@ impl RouteFeed {
     pub fn set(&self, routes: RouteList) {
         let routes = Some(routes);
         self.sender.send_if_modified(|current| std::mem::replace(current, routes.clone()) != routes);
-        self.notes.show(ProblemKind::MissingRoutes, None);
+        self.holds.set_quietly(Hold::Routes, None);
     }
 
     /// Shows why the source has no usable routes. `None` ends that warning.
@@ -53,7 +55,7 @@ impl RouteFeed {
             let warning = error.map(|error| format!("this node keeps its earlier routes: {error}"));
             self.notes.set(ProblemKind::StaleRoutes, warning);
         } else if let Some(error) = error {
-            self.notes.set(ProblemKind::MissingRoutes, Some(format!("{WAITING}: {error}")));
+            self.holds.set(Hold::Routes, Some(format!("{WAITING}: {error}")));
         }
     }
 
@@ -80,9 +82,7 @@ impl RouteFeed {
         };
         match saved {
             Some(routes) => self.set(routes),
-            None => {
-                self.notes.show(ProblemKind::MissingRoutes, Some(WAITING.to_owned()));
-            }
+            None => self.holds.set_quietly(Hold::Routes, Some(WAITING.to_owned())),
         }
     }
 
@@ -110,7 +110,7 @@ mod tests {
         for text in stored_texts(ROUTES.name) {
             let dir = tempfile::tempdir().unwrap();
             std::fs::write(dir.path().join(ROUTES.name), &text).unwrap();
-            let feed = RouteFeed::new(dir.path(), &Notes::default());
+            let feed = RouteFeed::new(dir.path(), &Holds::default(), &Notes::default());
 
             feed.load_saved(true);
 
@@ -130,7 +130,7 @@ mod tests {
             let (_, loaded) = Store::open(dir.path(), &Machine::named("golden")).unwrap();
             let lists = weave_members::Lists::new(std::sync::Arc::new(loaded.identity), loaded.members.lists);
             let list = lists.current().unwrap();
-            let feed = RouteFeed::new(dir.path(), &Notes::default());
+            let feed = RouteFeed::new(dir.path(), &Holds::default(), &Notes::default());
 
             feed.follow_list(list);
 

@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
+use weave_reporting::holds::{Hold, Holds};
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_state_files::data_dir::{DataFile, FOLDER_POLICIES, json};
 
@@ -94,6 +95,7 @@ impl Folder {
     pub(super) async fn watch(
         mut self,
         mesh: watch::Receiver<Option<FolderPolicies>>,
+        holds: &Holds,
         notes: &Notes,
     ) -> Result<()> {
         self.saved_file = self.saved_file.reporting_to(notes);
@@ -110,7 +112,7 @@ impl Folder {
                 self.publish();
             }
 
-            self.report(&mesh, notes);
+            self.report(&mesh, holds, notes);
 
             // The end of this task closes the channel, so that the thread does not delay a restart.
             let (_running, stopped) = mpsc::channel();
@@ -131,10 +133,15 @@ impl Folder {
     }
 
     /// Shows the problems of the folder, unless the policies of the `mesh` replace it.
-    pub(super) fn report(&self, mesh: &watch::Receiver<Option<FolderPolicies>>, notes: &Notes) {
+    pub(super) fn report(
+        &self,
+        mesh: &watch::Receiver<Option<FolderPolicies>>,
+        holds: &Holds,
+        notes: &Notes,
+    ) {
         let (hold_reason, warning) =
             if mesh.borrow().is_none() { (self.hold_reason(), self.warning()) } else { (None, None) };
-        notes.set(ProblemKind::MissingPolicyFiles, hold_reason);
+        holds.set(Hold::PolicyFiles, hold_reason);
         notes.set(ProblemKind::PolicyFiles, warning);
     }
 

@@ -54,6 +54,7 @@ use weave_policy_engine::{PacketHold, PolicyHandle, RemovedContainers};
 use weave_proto::PeerName;
 use weave_proto::identity::IdentityTable;
 use weave_proto::local::cni::AttachmentKey;
+use weave_reporting::holds::Holds;
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_state_files::data_dir::DataFile;
 
@@ -94,6 +95,7 @@ pub struct HostPolicies<A, P> {
     /// Keeps what the policies have referred to.
     pub references_file: DataFile,
     pub resolv_conf: PathBuf,
+    pub holds: Holds,
     pub notes: Notes,
 }
 
@@ -175,7 +177,7 @@ impl<A: AddressAllocator, P: PortManager> HostPolicies<A, P> {
             PolicySources { mesh: mesh.subscribe(), folder: folder.as_ref().map(Folder::subscribe) };
         self.publish_hash(sources.current().as_ref());
         if let Some(folder) = &folder {
-            folder.report(&sources.mesh, &self.notes);
+            folder.report(&sources.mesh, &self.holds, &self.notes);
         }
         self.run(folder, sources)
     }
@@ -192,8 +194,8 @@ impl<A: AddressAllocator, P: PortManager> HostPolicies<A, P> {
     async fn run(self, folder: Option<Folder>, mut policies: PolicySources) -> Result<()> {
         // `update_engine` consumes `self`, so the other watches get their own handles.
         let cni = Arc::clone(&self.cni);
-        let notes = self.notes.clone();
-        let folder = folder.map(|folder| folder.watch(policies.mesh.clone(), &notes));
+        let (holds, notes) = (self.holds.clone(), self.notes.clone());
+        let folder = folder.map(|folder| folder.watch(policies.mesh.clone(), &holds, &notes));
         let local = self.identities.local();
         let resolv_conf = self.resolv_conf.clone();
         let engine = self.engine.clone();

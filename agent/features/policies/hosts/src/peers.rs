@@ -14,7 +14,7 @@ use weave_event_loop::EventLoopHandle;
 use weave_node::net::NodeNetwork;
 use weave_proto::text::abridged;
 use weave_proto::{Nickname, PeerName};
-use weave_reporting::notes::{Notes, ProblemKind};
+use weave_reporting::holds::{Hold, Holds};
 use weave_settings::Settings;
 use weave_settings::resolve::Resolved;
 use weave_settings::table::POLICY_DIR;
@@ -38,7 +38,7 @@ pub struct PeerPolicies {
     /// Becomes true when the node has its address, and has been compared with the peers that it knew of by
     /// then. New containers wait for that.
     pub is_compared: watch::Sender<bool>,
-    pub notes: Notes,
+    pub holds: Holds,
 }
 
 impl PeerPolicies {
@@ -64,7 +64,7 @@ impl PeerPolicies {
                 || settings.has_mesh_policies
                 || settings.policies.no_policies;
             let reason = if has_chosen { None } else { hold_reason(&settings, enforcing.collect()) };
-            self.notes.set(ProblemKind::MissingPolicyDir, reason);
+            self.holds.set(Hold::PeerPolicies, reason);
             if has_address && (has_chosen || first_listings.have_arrived(awaited)) {
                 self.is_compared.send_replace(true);
             }

@@ -13,6 +13,7 @@ use weave_proto::local::status::{ConnectionState, Status};
 use weave_proto::peer::members::{Member, MemberList};
 use weave_proto::peer::{Refusal, RefusalCode};
 use weave_proto::text::abridged;
+use weave_reporting::holds::{Hold, Holds};
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_status::StatusReceiver;
 use weave_status::membership::{label, settings_naming};
@@ -43,6 +44,7 @@ pub struct MembershipMonitor {
     pub event_loop: EventLoopHandle,
     pub members: MembersReceiver,
     pub status: StatusReceiver,
+    pub holds: Holds,
     pub notes: Notes,
     pub key_file: Arc<Mutex<AdminKeyFile>>,
     /// Whether the agent has the option `--locked`.
@@ -189,18 +191,18 @@ impl MembershipMonitor {
         self.must_join && !has_joined && refusal.code == RefusalCode::NotMember
     }
 
-    /// Shows the text of a refusal, or else whether the node waits for its admission.
+    /// Holds new containers while the node is refused, or waits for its admission.
     fn report_admission(&self, view: &MembersView, refusal: Option<&Refusal>) {
         if let Some(refusal) = refusal {
-            return self.notes.set(ProblemKind::NotAdmitted, Some(clean_lines(&refusal.text)));
+            return self.holds.set(Hold::Admission, Some(clean_lines(&refusal.text)));
         }
 
         let is_waiting = view.list.is_none() && view.admin_key.is_some();
-        let note = if is_waiting { Some(WAITING.to_owned()) } else { None };
-        let has_changed = self.notes.show(ProblemKind::NotAdmitted, note);
-        if is_waiting && has_changed {
+        let reason = if is_waiting { Some(WAITING.to_owned()) } else { None };
+        if is_waiting && self.holds.reason(Hold::Admission) != reason {
             tracing::info!("{WAITING}");
         }
+        self.holds.set_quietly(Hold::Admission, reason);
     }
 
     /// Deletes the key after another node has become the admin node. With it, this node could undo its own

@@ -43,6 +43,7 @@ async fn unstored_changes_are_delayed_and_dropped_with_their_link() {
         queries: mpsc::unbounded_channel().0,
         port: 0,
         rejoin: mpsc::channel(1).0,
+        is_unsaved: watch::Sender::default(),
         notes: Notes::default(),
         inputs,
     };
@@ -51,6 +52,7 @@ async fn unstored_changes_are_delayed_and_dropped_with_their_link() {
     let mut blocked = Blocked::default();
     let mut tasks = TaskGroup::new("resolve");
     blocked.note_failure(&executor, "no space left".to_owned());
+    assert!(*executor.is_unsaved.borrow());
     let (closed, state) = (LinkId(up.link.0 + 1), Message::Ipam(Box::new(state)));
     for (link, message) in [(up.link, Message::Donations(Vec::new())), (closed, state)] {
         blocked.perform(&executor, Effect::Send { link, message }, &mut tasks);
