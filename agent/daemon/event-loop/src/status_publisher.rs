@@ -13,7 +13,7 @@ mod collector;
 mod raised;
 mod schedule;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -25,7 +25,7 @@ use weave_os::time::unix_time;
 use weave_proto::PeerName;
 use weave_proto::local::status::{NodeStatus, Status};
 use weave_proto::peer::is_large_mesh;
-use weave_reporting::notes::ProblemKind;
+use weave_reporting::notes::NotesReader;
 use weave_status::last_seen::LastSeen;
 use weave_status::problems::{Problem, ProblemTracker, Problems};
 use weave_status::{AllocationNamer, StatusReceiver, StatusRequest, StatusSnapshot};
@@ -45,7 +45,7 @@ pub struct StatusPublisher {
     schedule: Schedule,
     problems: ProblemTracker,
     /// The problems that tasks raise.
-    pub(super) notes: watch::Receiver<BTreeMap<ProblemKind, String>>,
+    pub(super) notes: NotesReader,
     published: watch::Sender<StatusSnapshot>,
     /// Whether the published status is brief.
     is_brief: bool,
@@ -64,7 +64,7 @@ impl StatusPublisher {
         base: Status,
         fixed: StaticStatus,
         node: watch::Receiver<NodeStatus>,
-        notes: watch::Receiver<BTreeMap<ProblemKind, String>>,
+        notes: NotesReader,
     ) -> (Self, StatusReceiver) {
         let (published, reader) = watch::channel(StatusSnapshot::starting(base.clone()));
         let problems = ProblemTracker::new(fixed.names);

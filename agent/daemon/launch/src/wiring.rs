@@ -52,7 +52,7 @@ use weave_proto::local::status::NodeStatus;
 use weave_proto::peer::directory::Directory;
 use weave_proto::peer::exits::ExitListing;
 use weave_reporting::holds::Holds;
-use weave_reporting::notes::{Notes, ProblemKind};
+use weave_reporting::notes::{Notes, NotesReader, ProblemKind};
 use weave_settings::resolve::Resolved;
 use weave_settings::{PathSettings, Settings};
 use weave_state_files::data_dir::expire_damage_warnings;
@@ -135,12 +135,12 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
         tracing::warn!("{warning}");
     }
 
-    let notes = Notes::default();
+    let (notes, notes_reader) = Notes::with_reader();
     published.log_saved_values();
     published.publish(&start.resolved, &notes);
     identity::prepare_control_plane(&mut control_plane, settings, static_status.tcp_port, &notes);
 
-    let shared = SharedHandles { settings: published.subscribe(), node: prepared.node, notes };
+    let shared = SharedHandles { settings: published.subscribe(), node: prepared.node, notes, notes_reader };
     let (mut wiring, channels) = Wiring::new(settings, control_plane, &identity, static_status, shared);
     let hidden_peer = derived::hidden_peer_warning(settings, &trust.targets);
     let would_hide_peer = hidden_peer.is_some();
@@ -273,6 +273,7 @@ struct SharedHandles {
     settings: watch::Receiver<Resolved>,
     node: NodeNetwork,
     notes: Notes,
+    notes_reader: NotesReader,
 }
 
 /// The handles of the tasks that filter, route and record the connections of pods.
@@ -299,7 +300,7 @@ impl Wiring {
         static_status: StaticStatus,
         shared: SharedHandles,
     ) -> (Self, Channels) {
-        let SharedHandles { settings: published_settings, node, notes } = shared;
+        let SharedHandles { settings: published_settings, node, notes, notes_reader } = shared;
         let tcp_port = static_status.tcp_port;
         let PathSettings { run_dir, data_dir, .. } = settings.paths.clone();
 
@@ -313,7 +314,7 @@ impl Wiring {
         let (node_status, node_reader) = watch::channel(NodeStatus::default());
         let first_status = derived::first_status(settings, identity);
         let (publisher, status) =
-            StatusPublisher::new(first_status, static_status, node_reader, notes.subscribe());
+            StatusPublisher::new(first_status, static_status, node_reader, notes_reader);
 
         let (inputs, input_queue) = mpsc::channel(INPUTS);
         let (events, event_queue) = mpsc::channel(PEER_EVENTS);

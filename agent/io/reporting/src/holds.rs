@@ -48,14 +48,14 @@ impl Holds {
 
     /// Begins a hold, or ends it with `None`. Logs a change.
     pub fn set(&self, hold: Hold, reason: Option<String>) {
-        self.notes.set(hold.problem(), reason.clone());
-        self.store(hold, reason);
+        self.store(hold, reason.clone());
+        self.notes.set(hold.problem(), reason);
     }
 
     /// Like [`Self::set`], but logs nothing.
     pub fn set_quietly(&self, hold: Hold, reason: Option<String>) {
-        self.notes.show(hold.problem(), reason.clone());
-        self.store(hold, reason);
+        self.store(hold, reason.clone());
+        self.notes.show(hold.problem(), reason);
     }
 
     fn store(&self, hold: Hold, reason: Option<String>) {

@@ -1,4 +1,7 @@
 //! Lets any task raise a problem. A *note* is its text: what is wrong, and what helps.
+//!
+//! [`Notes`] cannot be read, so that no warning steers the agent. A task that acts on a condition needs typed state
+//! for it, such as [`Holds`](crate::holds::Holds).
 
 use std::collections::BTreeMap;
 
@@ -12,26 +15,25 @@ pub use kinds::ProblemKind;
 /// most modules do not know.
 pub const HOW_TO_SET: &str = "(`weave settings --all` shows how)";
 
-/// The current notes by kind. Cheap to clone.
+/// The reading end of [`Notes`]. An agent has one, which belongs to its status.
+pub type NotesReader = watch::Receiver<BTreeMap<ProblemKind, String>>;
+
+/// Raises and ends problems. Cheap to clone. The default value only logs them.
 #[derive(Debug, Clone, Default)]
 pub struct Notes {
     notes: watch::Sender<BTreeMap<ProblemKind, String>>,
 }
 
 impl Notes {
-    /// Subscribes to all notes.
-    pub fn subscribe(&self) -> watch::Receiver<BTreeMap<ProblemKind, String>> {
-        self.notes.subscribe()
-    }
-
-    /// Returns whether a kind has a note.
-    pub fn has(&self, kind: ProblemKind) -> bool {
-        self.notes.borrow().contains_key(&kind)
+    /// Returns new notes and their reader.
+    pub fn with_reader() -> (Self, NotesReader) {
+        let (notes, reader) = watch::channel(BTreeMap::new());
+        (Self { notes }, reader)
     }
 
     /// Sets the note of a kind, or removes it with `None`. Logs a change.
     pub fn set(&self, kind: ProblemKind, note: Option<String>) {
-        let has_changed = self.show(kind, note.clone());
+        let has_changed = self.replace(kind, note.clone());
         if !has_changed {
             return;
         }
@@ -49,8 +51,13 @@ impl Notes {
         });
     }
 
-    /// Like [`Self::set`], but logs nothing. Returns true if the note has changed.
-    pub fn show(&self, kind: ProblemKind, note: Option<String>) -> bool {
+    /// Like [`Self::set`], but logs nothing.
+    pub fn show(&self, kind: ProblemKind, note: Option<String>) {
+        self.replace(kind, note);
+    }
+
+    /// Returns true if the note has changed.
+    fn replace(&self, kind: ProblemKind, note: Option<String>) -> bool {
         self.notes.send_if_modified(|notes| {
             if notes.get(&kind) == note.as_ref() {
                 return false;

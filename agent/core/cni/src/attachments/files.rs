@@ -258,36 +258,36 @@ mod tests {
     #[test]
     fn unreadable_directory_is_an_error_and_a_warning_until_repaired() {
         let data_dir = tempfile::tempdir().unwrap();
-        let notes = Notes::default();
+        let (notes, shown) = Notes::with_reader();
         let files = AttachmentFiles::new(data_dir.path()).reporting_to(&notes);
 
         // Permissions do not stop root, but a file in the directory's place does.
         std::fs::create_dir_all(files.dir.parent().unwrap()).unwrap();
         std::fs::write(&files.dir, "").unwrap();
         assert!(files.list().is_empty());
-        assert!(notes.has(ProblemKind::UnreadAttachments));
+        assert!(shown.borrow().contains_key(&ProblemKind::UnreadAttachments));
         assert!(matches!(files.try_list(), Err(FileError::List { .. })));
 
         std::fs::remove_file(&files.dir).unwrap();
         assert!(files.try_list().unwrap().is_empty(), "a missing directory is empty");
-        assert!(!notes.has(ProblemKind::UnreadAttachments));
+        assert!(!shown.borrow().contains_key(&ProblemKind::UnreadAttachments));
     }
 
     #[test]
     fn damaged_file_is_a_warning_until_it_is_removed() {
         let data_dir = tempfile::tempdir().unwrap();
-        let notes = Notes::default();
+        let (notes, shown) = Notes::with_reader();
         let files = AttachmentFiles::new(data_dir.path()).reporting_to(&notes);
         std::fs::create_dir_all(&files.dir).unwrap();
         let damaged = files.dir.join("container");
 
         std::fs::write(&damaged, "{").unwrap();
         assert!(files.try_list().unwrap().is_empty());
-        assert!(notes.has(ProblemKind::UnreadAttachments));
+        assert!(shown.borrow().contains_key(&ProblemKind::UnreadAttachments));
 
         std::fs::remove_file(&damaged).unwrap();
         assert!(files.try_list().unwrap().is_empty());
-        assert!(!notes.has(ProblemKind::UnreadAttachments));
+        assert!(!shown.borrow().contains_key(&ProblemKind::UnreadAttachments));
     }
 
     #[test]

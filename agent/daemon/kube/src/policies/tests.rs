@@ -8,6 +8,7 @@ use weave_lab::wait::deadline;
 use weave_os::task::{self, Task};
 use weave_policy::ObjectName;
 use weave_policy::v1::Pod;
+use weave_reporting::notes::NotesReader;
 
 use super::*;
 use crate::api::test_server::{Reply, TestServer};
@@ -33,7 +34,7 @@ struct Fixture {
     responses: Responses,
     changes: mpsc::Receiver<Change>,
     engine: PolicyHandle,
-    notes: Notes,
+    notes: NotesReader,
     _task: Task,
 }
 
@@ -58,11 +59,11 @@ impl Fixture {
             }
         })
         .await;
-        let notes = Notes::default();
+        let (notes, reader) = Notes::with_reader();
         let (sender, changes) = mpsc::channel(64);
         let engine = PolicyHandle::default();
         let task = spawn_feed(&server, sender, &engine, &notes, MAX_LIST_DELAY);
-        Self { server, responses, changes, engine, notes, _task: task }
+        Self { server, responses, changes, engine, notes: reader, _task: task }
     }
 
     fn set_response(&self, path: &'static str, response: (u16, Value)) {
@@ -84,7 +85,7 @@ impl Fixture {
     }
 
     async fn wait_for_note(&self, problem_kind: ProblemKind, part: &str) {
-        let mut notes = self.notes.subscribe();
+        let mut notes = self.notes.clone();
         let shown = notes.wait_for(|notes| notes.get(&problem_kind).is_some_and(|note| note.contains(part)));
         let is_shown = timeout(deadline(), shown).await.is_ok_and(|shown| shown.is_ok());
         assert!(is_shown, "no note has {part:?}: {:?}", *notes.borrow());
@@ -333,7 +334,7 @@ async fn problems_are_shown_until_the_policy_is_corrected() {
         let corrected = policy(name, json!({ "podSelector": {} }));
         feed.server.send_event(POLICIES, &event("MODIFIED", corrected)).await;
     }
-    let mut notes = feed.notes.subscribe();
+    let mut notes = feed.notes.clone();
     let corrected = notes.wait_for(|notes| !notes.contains_key(&ProblemKind::NetworkPolicies));
     timeout(deadline(), corrected).await.unwrap().unwrap();
 }
@@ -389,7 +390,7 @@ async fn missing_permission_causes_a_warning() {
     .await;
     feed.wait_for_note(ProblemKind::PolicyAccess, "pods is forbidden (403); apply the ClusterRole").await;
     feed.set_response(PODS, list(&[]));
-    let mut notes = feed.notes.subscribe();
+    let mut notes = feed.notes.clone();
     let resolved = notes.wait_for(|notes| !notes.contains_key(&ProblemKind::PolicyAccess));
     timeout(deadline(), resolved).await.unwrap().unwrap();
 }
@@ -404,7 +405,7 @@ async fn failing_watcher_causes_a_warning_while_others_work() {
     .await;
     feed.wait_for_note(ProblemKind::StalePolicies, "cannot watch pods: etcd is full").await;
     feed.set_response(PODS, list(&[]));
-    let mut notes = feed.notes.subscribe();
+    let mut notes = feed.notes.clone();
     let resolved = notes.wait_for(|notes| !notes.contains_key(&ProblemKind::StalePolicies));
     timeout(deadline(), resolved).await.unwrap().unwrap();
 }

@@ -57,17 +57,17 @@ fn file_of_this_version_stays_readable() {
 #[test]
 fn damaged_file_is_kept_and_named() {
     for text in ["[{", r#"[{"name":"No Name","address":"10.0.0.1","attachment":null}]"#] {
-        let (dir, notes) = (tempfile::tempdir().unwrap(), Notes::default());
+        let (dir, (notes, shown)) = (tempfile::tempdir().unwrap(), Notes::with_reader());
         std::fs::write(dir.path().join(DNS_NAMES.name), text).unwrap();
         assert_eq!(open(dir.path(), &notes).entries(), []);
-        assert!(notes.has(ProblemKind::UnreadNames));
+        assert!(shown.borrow().contains_key(&ProblemKind::UnreadNames));
         assert_eq!(std::fs::read_to_string(dir.path().join("dns-names.damaged")).unwrap(), text);
     }
 }
 
 #[tokio::test]
 async fn full_registry_and_failed_write_are_warnings() {
-    let (dir, notes) = (tempfile::tempdir().unwrap(), Notes::default());
+    let (dir, (notes, shown)) = (tempfile::tempdir().unwrap(), Notes::with_reader());
     let registry = open(&dir.path().join("missing"), &notes);
     let many = NameSelection {
         names: (1..MAX_NAMES).map(|number| format!("n{number}")).collect(),
@@ -76,22 +76,22 @@ async fn full_registry_and_failed_write_are_warnings() {
     registry.add(&many).unwrap();
     assert_eq!(registry.add(&selection(&["a", "b"])), Err(NameError::TooMany));
     registry.set_container(&key("a"), &[ADDRESS], &selection(&["web", "db"]).names);
-    assert!(notes.has(ProblemKind::TooManyNames) && registry.entries().len() == MAX_NAMES);
+    assert!(shown.borrow().contains_key(&ProblemKind::TooManyNames) && registry.entries().len() == MAX_NAMES);
     registry.remove_container(&key("a"));
     assert!(
         registry.save().await.is_err()
-            && notes.has(ProblemKind::UnsavedNames)
-            && !notes.has(ProblemKind::TooManyNames)
+            && shown.borrow().contains_key(&ProblemKind::UnsavedNames)
+            && !shown.borrow().contains_key(&ProblemKind::TooManyNames)
     );
 }
 
 #[test]
 fn invalid_name_is_a_warning_until_its_container_ends() {
-    let (dir, notes) = (tempfile::tempdir().unwrap(), Notes::default());
+    let (dir, (notes, shown)) = (tempfile::tempdir().unwrap(), Notes::with_reader());
     let registry = open(dir.path(), &notes);
     registry.set_container(&key("a"), &[ADDRESS], &["a".repeat(64)]);
     registry.set_container(&key("b"), &[ADDRESS], &selection(&["web", "web.example.", "host.", "."]).names);
-    assert!(notes.has(ProblemKind::InvalidName));
+    assert!(shown.borrow().contains_key(&ProblemKind::InvalidName));
     registry.remove_container(&key("a"));
-    assert!(!notes.has(ProblemKind::InvalidName));
+    assert!(!shown.borrow().contains_key(&ProblemKind::InvalidName));
 }

@@ -159,13 +159,14 @@ mod tests {
 
     #[tokio::test]
     async fn failed_sample_is_a_warning_until_the_next_one() {
-        let (mut traffic, notes) = (VxlanTraffic::default(), Notes::default());
+        let mut traffic = VxlanTraffic::default();
+        let (notes, shown) = Notes::with_reader();
         let failure = KernelError::Socket { what: "route", error: std::io::ErrorKind::OutOfMemory.into() };
         for (sample, warns) in [(Err(failure), true), (KernelReader::first_sample(), false)] {
             let thread = tokio::task::spawn_blocking(|| sample);
             traffic.state = RequestState::Running { thread, _stop: mpsc::channel().0 };
             traffic.next_sample(&notes).await;
-            assert_eq!(notes.has(ProblemKind::VxlanTraffic), warns);
+            assert_eq!(shown.borrow().contains_key(&ProblemKind::VxlanTraffic), warns);
         }
     }
 }
