@@ -1,58 +1,38 @@
 //! Remembers when each unreachable peer was last seen, also after a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use weave_os::sync::lock;
 use weave_os::task::{self, Task};
 use weave_proto::PeerName;
 use weave_proto::local::status::ShareStatus;
 use weave_reporting::notes::Notes;
-use weave_state_files::data_dir::{self, DataFile};
+use weave_state_files::data_dir;
+use weave_state_files::saved::Saved;
 
 /// The shortest time between two writes.
 const SAVE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// When each unreachable peer became so, in seconds since 1970.
+type Times = BTreeMap<PeerName, u64>;
 
 #[derive(Default)]
 pub struct LastSeen {
     /// The peers that were reachable at the last update.
     reachable: BTreeSet<PeerName>,
-    /// When the other peers became unreachable, in seconds since 1970.
-    times: watch::Sender<BTreeMap<PeerName, u64>>,
+    times: watch::Sender<Times>,
     /// The file, and the task that writes it. `None` for the default value.
-    saving: Option<(Arc<TimesFile>, Task)>,
-}
-
-struct TimesFile {
-    file: DataFile,
-    times: watch::Receiver<BTreeMap<PeerName, u64>>,
-    /// What the file has. Locked during a write, so that older times never replace newer ones.
-    saved: Mutex<BTreeMap<PeerName, u64>>,
-}
-
-impl TimesFile {
-    /// Writes the current times if the file has others, and waits for the disk.
-    fn save(&self) -> io::Result<()> {
-        let mut saved = lock(&self.saved);
-        let times = self.times.borrow().clone();
-        if *saved != times {
-            self.file.write_json(&times)?;
-            *saved = times;
-        }
-        Ok(())
-    }
+    saving: Option<(Saved<Times>, Task)>,
 }
 
 impl Drop for LastSeen {
     /// Saves the changes for which the task has had no time.
     fn drop(&mut self) {
-        if let Some((file, _)) = &self.saving {
+        if let Some((saved, _)) = &self.saving {
             // The file reports its own error.
-            let _ = file.save();
+            let _ = saved.flush();
         }
     }
 }
@@ -63,21 +43,10 @@ impl LastSeen {
     /// The file reports its errors to `notes`, which the status shows. If it cannot be read, no time is known.
     pub fn open(folder: &Path, notes: &Notes) -> Self {
         let file = data_dir::LAST_SEEN.at(folder).reporting_to(notes);
-        let saved: BTreeMap<PeerName, u64> = file.load(data_dir::json).unwrap_or_default();
-        let (times, mut changes) = watch::channel(saved.clone());
-        let file = Arc::new(TimesFile { file, times: times.subscribe(), saved: Mutex::new(saved) });
-        let shared = Arc::clone(&file);
-        let saving = async move {
-            while changes.changed().await.is_ok() {
-                let file = Arc::clone(&shared);
-                if !matches!(tokio::task::spawn_blocking(move || file.save()).await, Ok(Ok(()))) {
-                    // The error is in `notes`. Retry after the pause, even without a new change.
-                    changes.mark_changed();
-                }
-                tokio::time::sleep(SAVE_INTERVAL).await;
-            }
-        };
-        Self { reachable: BTreeSet::new(), times, saving: Some((file, task::spawn("last seen", saving))) }
+        let times = watch::Sender::new(file.load(data_dir::json).unwrap_or_default());
+        let saved = Saved::new(file, &times);
+        let task = task::spawn("last seen", saved.clone().keep(SAVE_INTERVAL, SAVE_INTERVAL));
+        Self { reachable: BTreeSet::new(), times, saving: Some((saved, task)) }
     }
 
     /// Records the time for owners that have become unreachable. Forgets those that are back or own nothing

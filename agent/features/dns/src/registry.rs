@@ -9,7 +9,6 @@ mod invalid_names;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::Path;
-use std::sync::{Arc, Mutex};
 
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -19,7 +18,8 @@ use weave_proto::local::directory::NameSelection;
 use weave_proto::local::status::AllocationStatus;
 use weave_proto::peer::directory::{CONTAINER_LEN, MAX_NAMES, NameEntry};
 use weave_reporting::notes::{Notes, ProblemKind};
-use weave_state_files::data_dir::{DNS_NAMES, DataFile};
+use weave_state_files::data_dir::DNS_NAMES;
+use weave_state_files::saved::Saved;
 
 use self::invalid_names::InvalidNames;
 use crate::domain::{Domain, NameError};
@@ -55,8 +55,7 @@ pub struct NameRegistry {
     domain: Domain,
     names: watch::Sender<BTreeSet<Registration>>,
     changed_addresses: ChangeFeed<IpAddr>,
-    /// Locked during a write, so that an older state cannot replace a newer one.
-    file: Arc<Mutex<DataFile>>,
+    saved: Saved<BTreeSet<Registration>>,
     invalid: InvalidNames,
     notes: Notes,
 }
@@ -65,12 +64,12 @@ impl NameRegistry {
     /// Reads the names of the last run. A file that cannot be read is renamed, and the status says so.
     pub fn open(data_dir: &Path, domain: Domain, notes: Notes) -> Self {
         let file = DNS_NAMES.at(data_dir).reporting_to(&notes);
-        let names = file.load(file::parse).unwrap_or_default();
+        let names = watch::Sender::new(file.load(file::parse).unwrap_or_default());
         Self {
             domain,
-            names: watch::Sender::new(names),
+            saved: Saved::new(file, &names),
+            names,
             changed_addresses: ChangeFeed::default(),
-            file: Arc::new(Mutex::new(file)),
             invalid: InvalidNames::new(notes.clone()),
             notes,
         }

@@ -15,7 +15,8 @@ use weave_os::time::unix_time;
 use weave_proto::identity::IdentityTable;
 use weave_proto::peer::directory::{Directory, MAX_NAMES, NameEntry};
 use weave_reporting::notes::Notes;
-use weave_state_files::data_dir::{DNS_SERVICES, DataFile, json};
+use weave_state_files::data_dir::{DNS_SERVICES, json};
+use weave_state_files::saved::Saved;
 
 use crate::health::{self, HealthReport};
 use crate::services::Services;
@@ -38,7 +39,7 @@ pub struct ServiceRegistry {
     allowed_outside: watch::Sender<BTreeSet<IpAddr>>,
     /// The health of this node's containers, by the name of their runtime.
     health: watch::Sender<BTreeMap<&'static str, Vec<HealthReport>>>,
-    file: DataFile,
+    saved: Saved<Services>,
 }
 
 impl ServiceRegistry {
@@ -46,12 +47,12 @@ impl ServiceRegistry {
     pub fn open(data_dir: &Path, notes: &Notes) -> Self {
         let file = DNS_SERVICES.at(data_dir).reporting_to(notes);
         // The status names a damaged file, and the services are learnt again.
-        let services = file.load(json).unwrap_or_default();
+        let services = watch::Sender::new(file.load(json).unwrap_or_default());
         Self {
-            services: watch::Sender::new(services),
+            saved: Saved::new(file, &services),
+            services,
             allowed_outside: watch::Sender::default(),
             health: watch::Sender::default(),
-            file,
         }
     }
 
@@ -126,21 +127,7 @@ impl ServiceRegistry {
 
     /// Saves the services after each change. Never returns.
     pub(crate) async fn keep_saved(&self) {
-        let mut changes = self.services.subscribe();
-        // Services may have been added before this call.
-        if *self.known() != Services::default() {
-            changes.mark_changed();
-        }
-        while changes.changed().await.is_ok() {
-            let services = changes.borrow_and_update().clone();
-            let written = self.file.write_json_async(&services).await;
-            if written.is_err() {
-                // The file reports its errors to the status itself (`reporting_to`). Try again after the
-                // pause.
-                changes.mark_changed();
-            }
-            sleep(WRITE_INTERVAL).await;
-        }
+        self.saved.clone().keep(WRITE_INTERVAL, WRITE_INTERVAL).await;
     }
 }
 

@@ -4,3 +4,4 @@ pub mod data_dir;
 pub mod identity;
 pub mod presence;
 pub mod run_dir;
+pub mod saved;
