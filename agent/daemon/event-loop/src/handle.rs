@@ -15,7 +15,7 @@ use weave_proto::{Cidr, PeerKey, PeerName};
 use weave_topology::Target;
 
 use crate::error::{EventLoopError, internal};
-use crate::input::{CommitSender, EarlierTargets, Input, TargetOrigin, respond};
+use crate::input::{EarlierTargets, Input, respond};
 
 /// Sends requests to the event loop. Cheap to clone.
 ///
@@ -39,13 +39,13 @@ impl EventLoopHandle {
 
     /// Returns all allocations of this node.
     pub async fn allocations(&self) -> Result<Vec<Allocation>, EventLoopError> {
-        self.call(Input::List).await
+        self.read(|control_plane| control_plane.ipam().allocations().cloned().collect()).await
     }
 
     /// Returns the owners of addresses and the peers in reach. In a large mesh, the status is too old and too
     /// brief for that.
     pub async fn ring_snapshot(&self) -> Result<RingSnapshot, EventLoopError> {
-        self.call(Input::Ring).await
+        self.read(|control_plane| control_plane.ipam().ring_snapshot()).await
     }
 
     /// Calls `read` with the control plane, and returns its result. The event loop is blocked meanwhile.
@@ -62,23 +62,28 @@ impl EventLoopHandle {
         let (caller, result) = oneshot::channel();
         let change =
             Box::new(|control_plane: &mut ControlPlane, now| respond(caller, change(control_plane, now)));
-        self.commit(|done| Input::Change(change, done)).await?;
+        self.call(|done| Input::Change(change, done)).await??;
         result.await.map_err(|_| EventLoopError::Stopping)
     }
 
     /// Publishes the labels of this node's containers.
     pub async fn set_labels(&self, labels: NodeLabels) -> Result<(), EventLoopError> {
-        self.send(Input::Labels(labels)).await
+        self.send(Input::Update(Box::new(|plane, now| plane.set_labels(labels, now)))).await
     }
 
     /// Publishes how this node reaches the destinations of the routes that name it.
     pub async fn set_exit_listing(&self, listing: ExitListing) {
-        self.notify(Input::ExitListing(listing)).await;
+        self.notify(Input::Update(Box::new(|plane, now| plane.set_exit_listing(listing, now)))).await;
     }
 
     /// Adds peers to connect to. Returns when the change is on the disk.
     pub async fn connect(&self, targets: Vec<Target>, earlier: EarlierTargets) -> Result<(), EventLoopError> {
-        self.commit(|done| Input::Connect { targets, earlier, origin: TargetOrigin::Operator, done }).await
+        self.change(move |control_plane, now| {
+            // A short list from the operator is dialled completely, even in a large mesh.
+            control_plane.exempt_from_sample(&targets);
+            add_targets(control_plane, targets, earlier, now);
+        })
+        .await
     }
 
     /// Adds the Nodes of the cluster as peers to connect to. All agents get the same list, so in a large mesh
@@ -88,12 +93,12 @@ impl EventLoopHandle {
         targets: Vec<Target>,
         earlier: EarlierTargets,
     ) -> Result<(), EventLoopError> {
-        self.commit(|done| Input::Connect { targets, earlier, origin: TargetOrigin::Cluster, done }).await
+        self.change(move |control_plane, now| add_targets(control_plane, targets, earlier, now)).await
     }
 
     /// Removes peers to connect to. Returns when the change is on the disk.
     pub async fn forget(&self, targets: Vec<Target>) -> Result<(), EventLoopError> {
-        self.commit(|done| Input::Forget { targets, done }).await
+        self.change(move |control_plane, now| control_plane.forget(&targets, now)).await
     }
 
     /// Replaces the subnets of this node's addresses.
@@ -103,7 +108,7 @@ impl EventLoopHandle {
 
     /// Replaces the keys that the Nodes of the cluster list.
     pub async fn set_node_keys(&self, keys: BTreeSet<PeerKey>) {
-        self.notify(Input::NodeKeys(keys)).await;
+        self.notify(Input::Update(Box::new(move |plane, now| plane.set_node_keys(&keys, now)))).await;
     }
 
     /// Replaces the owners that the status shows as deleted Nodes.
@@ -159,9 +164,16 @@ impl EventLoopHandle {
         self.send(input(caller)).await?;
         answer.await.map_err(|_| EventLoopError::Stopping)
     }
+}
 
-    /// Sends a change, and waits until it is on the disk.
-    async fn commit(&self, input: impl FnOnce(CommitSender) -> Input) -> Result<(), EventLoopError> {
-        self.call(input).await?
+fn add_targets(
+    control_plane: &mut ControlPlane,
+    targets: Vec<Target>,
+    earlier: EarlierTargets,
+    now: Instant,
+) {
+    match earlier {
+        EarlierTargets::Keep => control_plane.add_targets(targets, now),
+        EarlierTargets::Remove => control_plane.replace_targets(targets, now),
     }
 }

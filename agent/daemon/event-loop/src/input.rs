@@ -7,14 +7,11 @@ use std::time::Instant;
 use tokio::sync::{mpsc, oneshot};
 use weave_control_plane::{ControlPlane, QueryId, QueryResult, Question, Roster, RosterStep};
 use weave_dataplane::driver::DriverEvent;
-use weave_ipam::reclaim::RingSnapshot;
-use weave_ipam::{Allocation, Answer, Request};
+use weave_ipam::{Answer, Request};
 use weave_links::PeerEvent;
 use weave_proto::peer::PodAddress;
 use weave_proto::peer::directory::Entries;
-use weave_proto::peer::exits::ExitListing;
-use weave_proto::peer::labels::NodeLabels;
-use weave_proto::{Cidr, PeerKey, PeerName};
+use weave_proto::{Cidr, PeerName};
 use weave_topology::{LookupError, Target};
 
 use crate::error::EventLoopError;
@@ -26,7 +23,7 @@ pub(crate) type ReplySender = oneshot::Sender<Result<Answer, EventLoopError>>;
 pub(crate) type QuerySender = oneshot::Sender<QueryResult>;
 
 /// The channel that confirms that a change is on the disk, or says why it is not.
-pub type CommitSender = oneshot::Sender<Result<(), EventLoopError>>;
+pub(crate) type CommitSender = oneshot::Sender<Result<(), EventLoopError>>;
 
 /// Sends an answer to the caller of a request.
 pub(crate) fn respond<T>(caller: oneshot::Sender<T>, answer: T) {
@@ -35,16 +32,7 @@ pub(crate) fn respond<T>(caller: oneshot::Sender<T>, answer: T) {
 }
 
 /// A function that changes the control plane.
-type RouterChange = Box<dyn FnOnce(&mut ControlPlane, Instant) + Send>;
-
-/// Who has named the peers to connect to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum TargetOrigin {
-    /// The operator of this node. The control plane dials a short list of these completely, even in a large mesh.
-    Operator,
-    /// The Kubernetes cluster. All nodes get the same targets, so in a large mesh each dials only a sample.
-    Cluster,
-}
+type ControlPlaneChange = Box<dyn FnOnce(&mut ControlPlane, Instant) + Send>;
 
 /// What happens to the present targets when others are added.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -61,16 +49,10 @@ pub enum Input {
     Resolved(Target, Result<Vec<SocketAddr>, LookupError>),
     /// A request to the allocator.
     Request(Request, ReplySender),
-    /// Adds peers to connect to.
-    Connect { targets: Vec<Target>, earlier: EarlierTargets, origin: TargetOrigin, done: CommitSender },
-    /// The operator removes peers to connect to.
-    Forget { targets: Vec<Target>, done: CommitSender },
     /// The fingerprints of the accepted cluster secrets.
     Secrets(BTreeSet<u64>),
     /// The subnets of this node's addresses.
     OwnSubnets(Vec<Cidr>),
-    /// The keys that the Kubernetes Nodes list.
-    NodeKeys(BTreeSet<PeerKey>),
     /// The unreachable peers that own addresses, and that no Kubernetes Node names.
     DeletedNodes(BTreeSet<PeerName>),
     /// Merges the cluster's list of external nodes. See [`ControlPlane::sync_roster`].
@@ -90,20 +72,14 @@ pub enum Input {
         id: QueryId,
         result: QueryResult,
     },
-    /// Requests all allocations of this node.
-    List(oneshot::Sender<Vec<Allocation>>),
-    /// Requests the owners of addresses and the peers in reach.
-    Ring(oneshot::Sender<RingSnapshot>),
     /// The names and multicast groups of this node.
     Entries(Entries),
-    /// The labels of this node's containers.
-    Labels(NodeLabels),
-    /// How this node reaches the destinations of the routes that name it.
-    ExitListing(ExitListing),
     /// Calls the function with the control plane.
     Read(Box<dyn FnOnce(&ControlPlane) + Send>),
-    /// Calls the function with the control plane, and confirms when its changes are on the disk.
-    Change(RouterChange, CommitSender),
+    /// Lets the function change the control plane.
+    Update(ControlPlaneChange),
+    /// Like [`Self::Update`], and confirms when the changes are on the disk.
+    Change(ControlPlaneChange, CommitSender),
     /// Another module has changed something that the status shows.
     Refresh,
 }

@@ -51,8 +51,8 @@ pub use effect::{Batch, QueryEvent};
 pub use error::{EventLoopError, internal};
 pub use executor::{Executor, run_executor};
 pub use handle::EventLoopHandle;
-pub use input::{CommitSender, EarlierTargets, Inbox, Input, TargetOrigin};
-use input::{QuerySender, ReplySender, respond};
+use input::{CommitSender, QuerySender, ReplySender, respond};
+pub use input::{EarlierTargets, Inbox, Input};
 
 /// Limit of inputs that start a turn. A burst of requests fits in one turn and shares one commit.
 const INPUTS_PER_TURN: usize = 64;
@@ -229,27 +229,11 @@ impl EventLoop {
                 self.callers.insert(id, caller);
                 self.control_plane.handle_request(RequestId(id), request, now);
             }
-            Input::Connect { targets, earlier, origin, done } => {
-                // In a large mesh, the control plane dials only a sample of the cluster's targets.
-                if origin == TargetOrigin::Operator {
-                    self.control_plane.exempt_from_sample(&targets);
-                }
-                match earlier {
-                    EarlierTargets::Keep => self.control_plane.add_targets(targets, now),
-                    EarlierTargets::Remove => self.control_plane.replace_targets(targets, now),
-                }
-                self.confirmations.push(done);
-            }
-            Input::Forget { targets, done } => {
-                self.control_plane.forget(&targets, now);
-                self.confirmations.push(done);
-            }
             Input::Secrets(secrets) => self.control_plane.handle_secrets(secrets, now),
             Input::OwnSubnets(subnets) => {
                 self.control_plane.handle_own_subnets(subnets, now);
                 self.status.mark_changed();
             }
-            Input::NodeKeys(keys) => self.control_plane.set_node_keys(&keys, now),
             Input::DeletedNodes(peers) => self.status.set_deleted_nodes(peers),
             Input::Roster { stored, of_nodes, caller } => {
                 respond(caller, self.control_plane.sync_roster(stored.as_deref(), of_nodes, now));
@@ -260,14 +244,9 @@ impl EventLoop {
                 self.control_plane.ask(question, now);
             }
             Input::Answer { from, id, result } => self.control_plane.answer(from, id, result, now),
-            Input::List(caller) => {
-                respond(caller, self.control_plane.ipam().allocations().cloned().collect())
-            }
-            Input::Ring(caller) => respond(caller, self.control_plane.ipam().ring_snapshot()),
             Input::Entries(entries) => self.control_plane.set_entries(entries, now),
-            Input::Labels(labels) => self.control_plane.set_labels(labels, now),
-            Input::ExitListing(listing) => self.control_plane.set_exit_listing(listing, now),
             Input::Read(read) => read(&self.control_plane),
+            Input::Update(change) => change(&mut self.control_plane, now),
             Input::Change(change, done) => {
                 change(&mut self.control_plane, now);
                 self.confirmations.push(done);
