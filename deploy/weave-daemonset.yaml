@@ -206,7 +206,7 @@ spec:
           type: spc_t
       initContainers:
         - name: weave-init
-          image: weave-net:0.7.0
+          image: weave-net:0.8.0
           imagePullPolicy: IfNotPresent
           # The agent writes the network's configuration later, as soon as pods can be attached.
           args: [setup-cni, --no-network]
@@ -230,7 +230,7 @@ spec:
               mountPath: /etc/cni/net.d
       containers:
         - name: weave
-          image: weave-net:0.7.0
+          image: weave-net:0.8.0
           imagePullPolicy: IfNotPresent
           args: [launch, --kubernetes]
           # `kubectl describe pod` shows why the agent cannot start.

@@ -49,7 +49,7 @@ fn chart_renders_the_plain_manifest_and_every_setting() -> Result<()> {
     let settings = [
         ("ipallocRange=10.64.0.0/14", "value: \"10.64.0.0/14\""),
         ("ipv6Prefix=fd00:6::/64", "- name: WEAVE_IPV6_PREFIX\n              value: \"fd00:6::/64\""),
-        ("image.repository=example.org/net", "image: example.org/net:0.7.0"),
+        ("image.repository=example.org/net", "image: example.org/net:0.8.0"),
         ("multicast=true", "\n            - name: WEAVE_MULTICAST"),
         ("tcpPort=443", "BPF, NET_BIND_SERVICE]"),
         ("flowLog=false", "\n            - name: WEAVE_FLOW_LOG"),
