@@ -3,6 +3,7 @@
 use proptest::prelude::*;
 use proptest::sample::{select, subsequence};
 use serde_json::Value;
+use weave_lab::releases::{assert_kept, fields};
 use weave_os::time::unix_time;
 use weave_policy::ClusterState;
 use weave_proto::Nickname;
@@ -352,6 +353,7 @@ fn dry_run_shows_the_difference_and_its_effects() {
     }
 
     let json: Value = admin.check("apply DIR --dry-run --json", Exit::WouldChange, "").out.parse().unwrap();
+    assert_kept("json apply", fields(&json));
     assert_eq!((&json["changed"], &json["would_change"]), (&json!(false), &json!(true)));
     assert_eq!(json["changes"][0], json!({"key": "encrypt", "old": "true", "new": "auto"}));
     assert_eq!((&json["rerouted"][0]["old"], &json["rerouted"][0]["new"]), (&json!("hub"), &Value::Null));

@@ -139,6 +139,14 @@ fn drops_are_counted_once_and_links_have_nicknames() {
 #[test]
 fn released_fields_of_other_commands_exist() {
     let node = live_policy::node();
+    // A document lacks these fields while they are empty.
+    let port = serde_json::json!({"protocol": "tcp", "host_address": null, "host_port": 8080, "container_port": 80, "count": 1});
+    node.agent.change(|status| {
+        for allocation in &mut status.ipam.as_mut().unwrap().allocations {
+            allocation.host_ports = vec![serde_json::from_value(port.clone()).unwrap()];
+            allocation.other_interfaces = vec!["eth1".to_owned()];
+        }
+    });
     let manifests = node.dir.path().join("shop.yaml");
     fs::write(&manifests, manifests_in(include_str!("../../../../docs/tasks/test-policies.md"))).unwrap();
     let check = format!("policy check {}", manifests.display());
