@@ -25,7 +25,7 @@ export ONLY ?=
 export STAGE ?= $(if $(ONLY),both,short)
 
 # The release from which the tests upgrade.
-LAST_RELEASE := 0.6.0
+LAST_RELEASE := 0.7.0
 
 include tests/prerequisites.mk
 

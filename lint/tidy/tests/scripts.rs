@@ -54,11 +54,11 @@ fn test_that_no_command_would_run_is_refused() {
 fn all_missing_prerequisites_are_named_and_nothing_is_installed() {
     // The copy is like a tarball, and a script stands for an old cargo.
     let script = "work=$(mktemp -d); trap 'rm -r $work' EXIT
-        mkdir -p $work/bin $work/tests/netns $work/tests/releases/0.6.0
-        cp --parents Cargo.toml tests/*.sh tests/netns/debian.sh tests/releases/0.6.0/commit.txt $work
+        mkdir -p $work/bin $work/tests/netns $work/tests/releases/0.7.0
+        cp --parents Cargo.toml tests/*.sh tests/netns/debian.sh tests/releases/0.7.0/commit.txt $work
         printf '#!/bin/sh\\necho cargo 1.9.0' > $work/bin/cargo; chmod +x $work/bin/cargo
         SUDO_UID=0 XDG_CACHE_HOME=$work PATH=$work/bin:$PATH $work/tests/prerequisites.sh $0";
-    let output = bash(script, "rust disk=99999999 release=0.6.0 missing-tool:its-package");
+    let output = bash(script, "rust disk=99999999 release=0.7.0 missing-tool:its-package");
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(!output.status.success() && output.stdout.is_empty(), "{output:?}");
     for text in ["and not 1.9.0", "disk space", "git history", "missing-tool", "its-package"] {

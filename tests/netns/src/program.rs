@@ -21,7 +21,7 @@ impl Version {
     pub const fn number(self) -> &'static str {
         match self {
             Self::Today => env!("CARGO_PKG_VERSION"),
-            Self::Released => "0.6.0",
+            Self::Released => "0.7.0",
         }
     }
 }
