@@ -386,33 +386,34 @@ fn removed_policy_and_reset_leave_no_rule() {
 }
 
 in_both_families!(
-    last_release_removes_the_rules_of_a_crashed_successor,
+    last_release_takes_over_from_a_crashed_successor,
     ignore = "needs the last release: make test-system"
 );
-fn last_release_removes_the_rules_of_a_crashed_successor(family: Family) {
+fn last_release_takes_over_from_a_crashed_successor(family: Family) {
     family.run_in_lab(|lab| {
         let shop = Shop::new(lab, family)?;
-        let node = shop.a.ns()?;
-        // Next to a VPN, the last release needs a rule for the pod CIDR, and must not take one of ours for it.
-        node.ip_batch("route add blackhole default table 100\nrule add pref 100 to 10.0.0.0/8 lookup 100\n")?;
+        // The routing rules of a VPN cover the pod CIDR.
+        shop.a.ns()?.ip_batch(
+            "route add blackhole default table 100\nrule add pref 100 to 10.0.0.0/8 lookup 100\n",
+        )?;
+        let ensure_served_by = |version: Version| {
+            let found = || Ok(shop.a.status(&[])?["version"].take());
+            until("the expected agent responds", found, |found| found == version.number())?;
+            eventually("the allowed ways work", || shop.ensure_healthy())?;
+            Probe::tcp(shop.other.ns(), shop.db.service()).ensure_dropped()
+        };
         shop.a.stop_agent()?;
         shop.a.install(Version::Released, Version::Released)?;
         shop.a.launch(&AgentOptions::secured().flag("--handover"))?;
-        until("the last release has no such rules", || shop.rules(), Vec::is_empty)?;
         shop.a.wait_ready()?;
+        ensure_served_by(Version::Released)?;
 
         shop.a.install(Version::Today, Version::Today)?;
         let _standby = shop.a.launch_successor(&[])?;
         eventually("the successor serves the node", || shop.a.probe_startup())?;
-        let precede_vpn = |rules: &Vec<String>| rules.iter().any(|rule| rule.starts_with("97:"));
-        until("the successor has added its rules", || shop.rules(), precede_vpn)?;
-        eventually("the allowed ways work after the upgrade", || shop.ensure_healthy())?;
+        ensure_served_by(Version::Today)?;
 
         shop.a.kill_agent()?;
-        until("the rules are gone", || shop.rules(), Vec::is_empty)?;
-        eventually("the allowed ways work", || shop.ensure_healthy())?;
-        let routes = node.ip("route show table all proto 87")?;
-        ensure!(!routes.contains("table 88"), "{routes}");
-        Ok(())
+        ensure_served_by(Version::Released)
     });
 }

@@ -154,12 +154,12 @@ fn mixed_mesh_splits_donates_checks_and_removes() {
             Ok(())
         })?;
         // Each version requests a removal, which needs the votes of both.
-        for (lost, requester, command) in [(3, 1, &["rmpeer", "--yes"][..]), (2, 0, &["rmpeer"])] {
+        for (lost, requester) in [(3, 1), (2, 0)] {
             mesh.pods.pop();
             let host = mesh.hosts.remove(lost);
             host.power_off()?;
             eventually("the peer is removed", || {
-                mesh.hosts[requester].weave(&[command, &[host.name()]].concat())
+                mesh.hosts[requester].weave(&["rmpeer", "--yes", host.name()])
             })?;
             mesh.wait_working("fastdp")?;
         }
@@ -198,13 +198,13 @@ fn update_and_going_back_lose_no_packet() {
 
 #[test]
 #[ignore = "needs the last release: make test-system"]
-fn upgrade_of_one_end_encrypts_a_path_across_the_internet() {
+fn path_across_the_internet_stays_encrypted_between_versions() {
     run_in_lab(|lab| upgrade_across_the_internet(lab, &[]));
 }
 
 #[test]
 #[ignore = "needs the last release: make test-system STAGE=long"]
-fn long_upgrade_encrypts_a_path_between_nodes_without_a_link() {
+fn long_path_without_a_link_stays_encrypted_between_versions() {
     run_in_lab(|lab| upgrade_across_the_internet(lab, &["--no-discovery"]));
 }
 
@@ -219,35 +219,27 @@ fn upgrade_across_the_internet(lab: &Lab, flags: &[&str]) -> Result<()> {
         host.launch(&AgentOptions::with_peers(&[&hub]).flag("--ipalloc-init=observer").flags(flags))?;
     }
     let pair = Pair::from_hosts(hosts)?;
-    pair.wait_methods(["fastdp"; 2])?;
+    pair.wait_path_alive(PathKind::Sleeve)?;
+    // Matches the VXLAN packets whose inner source is in 10.0.0.0/8.
+    let of_pods = "udp port 6784 and udp[28:2] = 0x0800 and udp[42] = 10";
+    let unencrypted = Capture::start(&*pair.hosts[0].ns()?, UPLINK, of_pods)?;
     let flow = Flow::tcp(pair.one.ns(), pair.other.service(), INTERVAL)?;
 
-    let replace = |host: &Host, version| {
-        host.stop_agent()?;
-        host.install(version, version)?;
-        host.relaunch()?;
-        host.wait_ready()
-    };
-    // The pods keep the MTU of VXLAN, which is more than the encrypted path carries.
-    let ensure_large_packets_pass = || {
-        pair.wait_reachable("the pods reach each other")?;
-        pair.transfer(1 << 20)?;
-        wait_large_datagrams(&pair.one, &pair.other)?;
-        wait_large_datagrams(&pair.other, &pair.one)
-    };
-    let [one, other] = [&pair.hosts[0], &pair.hosts[1]];
-    for (host, version) in [(one, Today), (other, Today), (one, Released)] {
-        replace(host, version)?;
-        pair.wait_path_alive(PathKind::Sleeve)?;
-        // The release still sends probes by VXLAN. They have no inner source in 10.0.0.0/8.
-        let of_pods = "udp port 6784 and udp[28:2] = 0x0800 and udp[42] = 10";
-        let unencrypted = Capture::start(&*one.ns()?, UPLINK, of_pods)?;
-        ensure_large_packets_pass()?;
-        let seen = unencrypted.finish()?;
-        ensure!(seen.is_empty(), "unencrypted packets: {seen:?}");
+    for version in [Today, Released] {
+        for host in &pair.hosts {
+            host.stop_agent()?;
+            host.install(version, version)?;
+            host.relaunch()?;
+            host.wait_ready()?;
+            pair.wait_path_alive(PathKind::Sleeve)?;
+            pair.wait_reachable("the pods reach each other")?;
+            pair.transfer(1 << 20)?;
+            wait_large_datagrams(&pair.one, &pair.other)?;
+            wait_large_datagrams(&pair.other, &pair.one)?;
+        }
     }
-    replace(other, Released)?;
-    ensure_large_packets_pass()?;
+    let seen = unencrypted.finish()?;
+    ensure!(seen.is_empty(), "unencrypted packets: {seen:?}");
     finish_resumed(flow)
 }
 

@@ -5,27 +5,28 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use weave_netns::containerd::{IMAGE, image};
 use weave_netns::lab::OUTSIDE;
 use weave_netns::ns::Netns;
-use weave_netns::probe::{Flow, PORT, Probe, Server, ensure_all_dropped};
+use weave_netns::probe::{Flow, PORT, Probe, Server, ask_tcp, ensure_all_dropped};
 use weave_netns::program::Version;
 use weave_netns::wait::until;
-use weave_netns::{AgentOptions, Docker, Host, Lab, Podman, eventually, run_in_lab};
+use weave_netns::{AgentOptions, Docker, Host, Lab, Pod, Podman, eventually, run_in_lab};
 
 use crate::dns::{Client, wait_warning};
 use crate::docker::one_echo;
 
-/// Switches policies on, and decides nothing.
-const POLICY_WITHOUT_RULES: &str = "apiVersion: policy.networking.k8s.io/v1alpha2
-kind: ClusterNetworkPolicy
-metadata: {name: without-rules}
-spec: {tier: Baseline, priority: 1000, subject: {namespaces: {}}}
-";
 const CREATE: &str = "docker network create --driver weave --ipam-driver weave";
 const RUN: &str = "docker run --security-opt apparmor=unconfined --stop-timeout 0";
 const NOBODY: [&str; 0] = [];
+const INTERVAL: Duration = Duration::from_millis(20);
+/// Selects all containers, and decides nothing.
+const EMPTY_POLICY: &str = "apiVersion: policy.networking.k8s.io/v1alpha2
+kind: ClusterNetworkPolicy
+metadata: {name: empty}
+spec: {tier: Baseline, priority: 1000, subject: {namespaces: {}}}
+";
 
 /// A container in which a server listens.
 struct Member {
@@ -50,8 +51,8 @@ impl Member {
         Self::new(docker.ns(name)?, name, &docker.run(&format!("docker inspect --format {format} {name}"))?)
     }
 
-    fn of_podman(podman: &Podman, name: &str, networks: &str) -> Result<Self> {
-        podman.container(name, networks, &[])?;
+    fn of_podman(podman: &Podman, name: &str, networks: &str, options: &[&str]) -> Result<Self> {
+        podman.container(name, networks, options)?;
         let first = networks.split(',').next().unwrap_or_default();
         let format = format!("{{{{(index .NetworkSettings.Networks {first:?}).IPAddress}}}}");
         Self::new(podman.ns(name)?, name, &podman.run(&["inspect", "--format", &format, name])?)
@@ -82,6 +83,16 @@ fn two_nodes(lab: &Lab, version: Version, has_folder: bool) -> Result<[Arc<Host>
         host.setup_cni()?;
     }
     Ok([a, b])
+}
+
+/// Creates the network `front`, and the internal network `back`.
+fn create_podman_networks(host: &Host, podman: &Podman) -> Result<()> {
+    let run_dir = format!("--opt=runDir={}", host.run_dir().display());
+    let data_dir = format!("--opt=dataDir={}", host.data_dir().display());
+    for (name, internal) in [("front", "--internal=false"), ("back", "--internal")] {
+        podman.run(&["network", "create", "--driver=weave", &run_dir, &data_dir, internal, name])?;
+    }
+    Ok(())
 }
 
 fn wait_output(host: &Host, command: &str, texts: &[&str]) -> Result<()> {
@@ -154,7 +165,7 @@ fn networks_of_docker_separate_containers_on_all_nodes() {
                 db.address.ip()
             ))?;
         }
-        let flow = Flow::tcp(&api.ns, db.address, Duration::from_millis(20))?;
+        let flow = Flow::tcp(&api.ns, db.address, INTERVAL)?;
         a.kill_agent()?;
         a.relaunch()?;
         a.wait_ready()?;
@@ -191,16 +202,11 @@ fn networks_of_podman_separate_containers_without_its_api() {
         let outside = (OUTSIDE.parse::<IpAddr>()?, PORT).into();
         let image = image(lab)?;
         let (one, two) = (Podman::with_netavark(a, &image)?, Podman::with_netavark(b, &image)?);
-        for (host, podman) in [(a, &one), (b, &two)] {
-            let run_dir = format!("--opt=runDir={}", host.run_dir().display());
-            let data_dir = format!("--opt=dataDir={}", host.data_dir().display());
-            for (name, internal) in [("front", "--internal=false"), ("back", "--internal")] {
-                podman.run(&["network", "create", "--driver=weave", &run_dir, &data_dir, internal, name])?;
-            }
-        }
-        let db = Member::of_podman(&one, "db", "back")?;
-        let web = Member::of_podman(&one, "web", "front")?;
-        let api = Member::of_podman(&two, "api", "front,back")?;
+        create_podman_networks(a, &one)?;
+        create_podman_networks(b, &two)?;
+        let db = Member::of_podman(&one, "db", "back", &[])?;
+        let web = Member::of_podman(&one, "web", "front", &[])?;
+        let api = Member::of_podman(&two, "api", "front,back", &[])?;
         for server in [db.address, web.address, outside] {
             api.wait_reaches(server)?;
         }
@@ -219,12 +225,161 @@ fn networks_of_podman_separate_containers_without_its_api() {
     });
 }
 
+/// A container in the network `front`, with a published port.
+struct Web {
+    name: String,
+    member: Member,
+    published: SocketAddr,
+}
+
+/// An application on a node with Docker and one with podman. Only what an operator can see is checked.
+struct Shop {
+    /// In the internal network `back`, on Docker's node.
+    db: Member,
+    /// In both networks, on podman's node.
+    api: Member,
+    /// The first two run on the first and the second node.
+    webs: Vec<Web>,
+    /// In the network `weave`.
+    stranger: Pod,
+    outside: SocketAddr,
+    docker: Docker,
+    podman: Podman,
+    hosts: [Arc<Host>; 2],
+}
+
+impl Shop {
+    fn start(lab: &Lab, version: Version) -> Result<Self> {
+        let hosts = two_nodes(lab, version, false)?;
+        let (docker, podman) =
+            (Docker::start(lab, &hosts[0])?, Podman::with_netavark(&hosts[1], &image(lab)?)?);
+        docker.run(&format!("{CREATE} front"))?;
+        docker.run(&format!("{CREATE} --internal back"))?;
+        create_podman_networks(&hosts[1], &podman)?;
+        let mut shop = Self {
+            db: Member::of_docker(&docker, "db", "back", "")?,
+            api: Member::of_podman(&podman, "api", "front,back", &[])?,
+            webs: Vec::new(),
+            stranger: hosts[1].pod("stranger")?,
+            outside: (OUTSIDE.parse::<IpAddr>()?, PORT).into(),
+            docker,
+            podman,
+            hosts,
+        };
+        shop.add_web(0)?;
+        shop.add_web(1)?;
+        Ok(shop)
+    }
+
+    fn add_web(&mut self, node: usize) -> Result<()> {
+        let port = 8080 + u16::try_from(self.webs.len())?;
+        let (name, publish) = (format!("web{port}"), format!("--publish={port}:{PORT}"));
+        let member = match node {
+            0 => Member::of_docker(&self.docker, &name, "front", &publish)?,
+            _ => Member::of_podman(&self.podman, &name, "front", &[&publish])?,
+        };
+        self.webs.push(Web { name, member, published: (self.hosts[node].address(), port).into() });
+        Ok(())
+    }
+
+    /// Replaces the agent and the plugins of a node, as its package would.
+    fn replace(&self, node: usize, version: Version) -> Result<()> {
+        let host = &self.hosts[node];
+        ensure!(host.stop_agent()?.success(), "the agent of {} did not end cleanly", host.name());
+        host.install(version, version)?;
+        let [data, bin, conf] = host.folder_flags();
+        host.weave(&["setup-cni", &data, &bin, &conf, &host.netavark_flag()])?;
+        host.relaunch()?;
+        host.wait_ready()?;
+        ensure!(host.status(&[])?["version"] == version.number(), "{} has another version", host.name());
+        host.wait_connected(&[&self.hosts[1 - node]])
+    }
+
+    /// Returns the clients and servers that the networks separate.
+    fn separated(&self) -> Vec<(&Netns, SocketAddr)> {
+        let (db, stranger) = (&self.db, self.stranger.ns());
+        let mut pairs = vec![(&db.ns, self.outside), (stranger, db.address)];
+        for Web { member, .. } in &self.webs {
+            pairs.extend([(&member.ns, db.address), (stranger, member.address)]);
+        }
+        pairs
+    }
+
+    /// Checks connections, names and published ports. `client` is a host without weave.
+    fn check(&self, client: &Netns) -> Result<()> {
+        let Self { db, api, webs, hosts, .. } = self;
+        [db.address, self.outside].into_iter().try_for_each(|server| api.wait_reaches(server))?;
+        Client::new(&api.ns, &hosts[1])?.wait("db.weave.local", &[db.address.ip()])?;
+        for (Web { member: from, .. }, host) in webs.iter().zip(hosts) {
+            let resolver = Client::new(&from.ns, host)?;
+            for Web { name, member, .. } in webs {
+                from.wait_reaches(member.address)?;
+                member.wait_reaches(from.address)?;
+                resolver.wait(&format!("{name}.weave.local"), &[member.address.ip()])?;
+            }
+            resolver.wait("db.weave.local", &NOBODY)?;
+        }
+        for Web { name, published, .. } in webs {
+            let answer = ask_tcp(client, *published)?;
+            ensure!(answer.server == *name, "{published} should lead to {name}: {answer:?}");
+        }
+        let denied = self.separated().into_iter().map(|(from, to)| Probe::tcp(from, to));
+        ensure_all_dropped(&Vec::from_iter(denied.map(|probe| probe.with_control(api.probe(db.address)))))
+    }
+}
+
+#[test]
+#[ignore = "needs Docker, podman and the last release: make test-system"]
+fn networks_and_published_ports_outlast_upgrade_and_rollback() {
+    run_in_lab(|lab| {
+        let client = lab.underlay();
+        let mut shop = Shop::start(lab, Version::Released)?;
+        let _outside = Server::start_at(client, "outside", shop.outside)?;
+        eventually("the application works", || shop.check(client))?;
+
+        // These flows also cover the time in which an agent stops and starts.
+        let (one, other) = (&shop.webs[0], &shop.webs[1]);
+        let mut allowed = Vec::new();
+        for (from, to) in [
+            (&shop.api.ns, shop.db.address),
+            (&one.member.ns, other.member.address),
+            (&shop.api.ns, shop.outside),
+        ] {
+            allowed.extend([Flow::tcp(from, to, INTERVAL)?, Flow::udp(from, to, INTERVAL)?]);
+        }
+        for web in [one, other] {
+            allowed.push(Flow::tcp(client, web.published, INTERVAL)?);
+        }
+        let denied = shop
+            .separated()
+            .into_iter()
+            .map(|(from, to)| Ok((from.name().to_owned(), to, Flow::udp(from, to, INTERVAL)?)));
+        let denied: Vec<_> = denied.collect::<Result<_>>()?;
+
+        for version in [Version::Today, Version::Released] {
+            for node in 0..shop.hosts.len() {
+                let step = || format!("after node {node} has got {}", version.number());
+                shop.replace(node, version).with_context(step)?;
+                // The other version must learn of this container, and take it over at the next replacement.
+                shop.add_web(node).with_context(step)?;
+                shop.check(client).with_context(step)?;
+                allowed.iter().try_for_each(|flow| flow.wait_echoes(2)).with_context(step)?;
+                for (from, to, flow) in &denied {
+                    ensure!(flow.echoes() == 0, "{from} has reached {to} {}", step());
+                }
+            }
+            eventually("the check passes", || shop.hosts[0].weave(&["check"]))?;
+        }
+        allowed.into_iter().try_for_each(|flow| flow.finish_without_loss(1))
+    });
+}
+
 #[test]
 #[ignore = "needs Docker: make test-system"]
 fn committed_image_does_not_move_a_container_into_its_project() {
     run_in_lab(|lab| {
         let [a, _] = &two_nodes(lab, Version::Today, true)?;
-        fs::write(lab.scratch().join("policies/none.yaml"), POLICY_WITHOUT_RULES)?;
+        fs::write(lab.scratch().join("policies/none.yaml"), EMPTY_POLICY)?;
         let docker = Docker::start(lab, a)?;
         docker.run(&format!("{CREATE} shop"))?;
         docker.run(&format!("{CREATE} sandbox"))?;

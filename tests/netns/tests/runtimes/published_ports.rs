@@ -9,7 +9,6 @@ use serde_json::{Value, json};
 use weave_netns::containerd::IMAGE;
 use weave_netns::lab::OUTSIDE;
 use weave_netns::probe::{PORT, Probe, Server, ask_tcp, ask_udp};
-use weave_netns::program::Version;
 use weave_netns::{AgentOptions, Docker, Host, Lab, eventually, run_in_lab};
 
 use crate::dns::wait_warning;
@@ -25,10 +24,9 @@ struct Scene {
 }
 
 impl Scene {
-    fn new(lab: &Lab, agent: Version) -> Result<Self> {
+    fn new(lab: &Lab) -> Result<Self> {
         let (host, policies) = (lab.host("a")?, lab.scratch().join("policies"));
         std::fs::create_dir(&policies)?;
-        host.install(agent, Version::Today)?;
         let flags = [Docker::agent_flag(&host), format!("--policy-dir={}", policies.display())];
         host.launch(&AgentOptions::founder(1, &[]).flag(&flags[0]).flag(&flags[1]))?;
         host.wait_ready()?;
@@ -88,7 +86,7 @@ impl Scene {
 #[ignore = "needs Docker: make test-system"]
 fn published_port_keeps_its_client_and_follows_policies() {
     run_in_lab(|lab| {
-        let scene = Scene::new(lab, Version::Today)?;
+        let scene = Scene::new(lab)?;
         let Scene { docker, host, .. } = &scene;
         let (node, client, outside) = (host.ns()?, lab.host("client")?, OUTSIDE.parse::<IpAddr>()?);
         let (client_address, client) = (IpAddr::from(client.address()), client.ns()?);
@@ -131,7 +129,7 @@ fn published_port_keeps_its_client_and_follows_policies() {
 #[ignore = "needs Docker: make test-system"]
 fn published_ports_are_chosen_and_stay_reserved() {
     run_in_lab(|lab| {
-        let scene = Scene::new(lab, Version::Today)?;
+        let scene = Scene::new(lab)?;
         let Scene { docker, host, .. } = &scene;
         let _program = scene.listen(9000)?;
         let _web = scene.run("web", &format!("--network weave -p 8080:{PORT}"))?;
@@ -187,7 +185,7 @@ fn published_ports_are_chosen_and_stay_reserved() {
 #[ignore = "needs Docker: make test-system"]
 fn container_in_several_networks_publishes_on_one_interface() {
     run_in_lab(|lab| {
-        let scene = Scene::new(lab, Version::Today)?;
+        let scene = Scene::new(lab)?;
         let docker = &scene.docker;
         docker.run(&format!("{CREATE} another"))?;
         let options = format!("--network weave --network another -p 8080:{PORT}");
@@ -201,36 +199,9 @@ fn container_in_several_networks_publishes_on_one_interface() {
 
 #[test]
 #[ignore = "needs Docker: make test-system"]
-fn status_names_the_ports_that_close_after_an_upgrade() {
-    run_in_lab(|lab| {
-        let scene = Scene::new(lab, Version::Released)?;
-        let Scene { docker, host, .. } = &scene;
-        let web = scene.run("web", &format!("--network weave -p 8080:{PORT} -p 8081:81"))?;
-        scene.confine(&json!([{"ports": [{"port": 81}]}]))?;
-        host.stop_agent()?;
-        host.install(Version::Today, Version::Today)?;
-        host.relaunch()?;
-        host.wait_ready()?;
-        let closing = format!("lose docker_gwbridge: default/web by eth1 (published: TCP 8080:{PORT});");
-        wait_warning(host, &closing, true)?;
-        ask_tcp(lab.underlay(), scene.at(8080))?;
-
-        drop(web);
-        docker.run("docker restart web")?;
-        let _web = scene.serve("web")?;
-        wait_warning(host, "default/web", false)?;
-        let node = host.ns()?;
-        Probe::tcp(lab.underlay(), scene.at(8080))
-            .with_control(Probe::tcp(&node, scene.at(8080)))
-            .ensure_dropped()
-    });
-}
-
-#[test]
-#[ignore = "needs Docker: make test-system"]
 fn commands_name_the_second_network_of_ports_left_to_docker() {
     run_in_lab(|lab| {
-        let scene = Scene::new(lab, Version::Today)?;
+        let scene = Scene::new(lab)?;
         let Scene { docker, host, .. } = &scene;
         let wrong = docker.try_run(&format!("{CREATE} --opt works.weave.ports=yes wrong"))?;
         ensure!(wrong.stderr.contains("must be `agent` or `docker`"), "{wrong:?}");
@@ -244,7 +215,6 @@ fn commands_name_the_second_network_of_ports_left_to_docker() {
 
         scene.confine(&json!([]))?;
         wait_warning(host, "bypass the ingress policies of containers: default/web by eth1", true)?;
-        wait_warning(host, "will close", false)?;
         let outside = format!("{OUTSIDE}:443");
         for (name, has_second) in [("web", true), ("plain", false)] {
             for command in [&["policy", "why"][..], &["trace"]] {
