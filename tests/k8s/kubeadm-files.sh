@@ -2,8 +2,7 @@
 # Writes the files for a cluster of kubeadm that starts with a release of weave:
 #   FOLDER/control.tar   the image weave.test/control:1, with etcd and the control plane
 #   FOLDER/proxy.tar     the image weave.test/proxy:1, with kube-proxy
-#   FOLDER/release.tar   the release's image
-#   FOLDER/deploy/chart  the release's chart
+# and those of release-files.sh.
 #
 # usage: kubeadm-files.sh FOLDER RELEASE
 set -euo pipefail
@@ -15,9 +14,7 @@ usr=$("$clone/tests/k8s/fetch-node.sh")
 root=$folder/root
 archive() { "$clone/deploy/image/archive.sh" "$folder/$1.tar" "$2" "$root" -- "$3"; }
 
-git -c safe.directory="$clone" -C "$clone" archive "$(cat "$clone/tests/releases/$release/commit.txt")" deploy/chart | tar -x -C "$folder"
-"$clone/deploy/image/root.sh" "${XDG_CACHE_HOME:-${HOME:-/root}/.cache}/weave-releases/$release" "$root"
-archive release "weave-net:$release" /usr/bin/weave
+"$clone/tests/k8s/release-files.sh" "$folder" "$release"
 
 # The other images keep iptables and the C library.
 rm "$root"/usr/bin/*

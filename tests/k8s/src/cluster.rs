@@ -7,12 +7,14 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, Result, anyhow, bail, ensure};
 use serde_json::{Value, json};
-use weave_netns::{Host, Lab};
+use weave_netns::program::Version;
+use weave_netns::{Host, Lab, command};
 
 use crate::control_plane::{API_SERVER, ControlPlane, Families, NEW_NODE};
 use crate::image::{self, TOOLS};
 use crate::kubectl::Kubectl;
 use crate::node::{Node, ProxyMode};
+use crate::programs::in_repository;
 use crate::wait::eventually;
 
 const MANIFEST: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/weave-daemonset.yaml");
@@ -34,6 +36,17 @@ impl Cluster {
     /// Starts the control plane, and nodes that have the image of `make image`. Pods have no network yet.
     pub fn without_weave(lab: &Lab, names: &[&str]) -> Result<Self> {
         Self::with_images(lab, names, vec![image::weave(lab)?])
+    }
+
+    /// Like [`Self::without_weave`], and the nodes also have the image of the last release. Returns its manifest, too.
+    pub fn with_release(lab: &Lab, names: &[&str]) -> Result<(Self, String)> {
+        let folder = lab.scratch().join("release");
+        fs::create_dir_all(&folder)?;
+        let mut recipe = command::words(in_repository("tests/k8s/release-files.sh"), [&folder]);
+        recipe.arg(Version::Released.number());
+        command::succeed(recipe, "")?;
+        let manifest = fs::read_to_string(folder.join("deploy/weave-daemonset.yaml"))?;
+        Ok((Self::with_images(lab, names, vec![image::weave(lab)?, folder.join("release.tar")])?, manifest))
     }
 
     /// Starts the control plane, and nodes that have these archives and the images of test pods.

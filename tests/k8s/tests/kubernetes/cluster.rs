@@ -4,6 +4,7 @@ mod secret_change;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde_json::json;
@@ -14,13 +15,19 @@ use weave_k8s::wait::{eventually, timeout_option};
 use weave_k8s::{Cluster, image};
 use weave_netns::command::ChildGuard;
 use weave_netns::fingerprint::difference;
-use weave_netns::probe::Probe;
+use weave_netns::ns::Netns;
+use weave_netns::probe::{self, Flow, Probe, Server};
+use weave_netns::program::Version;
 use weave_netns::wait::deadline;
 use weave_netns::{Lab, run_in_lab};
 
 /// Host port of the web pods.
 const HOST_PORT: u16 = 8888;
 const NODES: [&str; 3] = ["node1", "node2", "node3"];
+/// The interval of flows.
+const INTERVAL: Duration = Duration::from_millis(10);
+const ONLY_CLIENT: &str = "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: only-client},
+    spec: {podSelector: {matchLabels: {app: server}}, ingress: [{from: [{podSelector: {matchLabels: {app: client}}}]}]}}";
 
 /// The nodes have the image of `make image`, and run kube-proxy in different modes.
 #[test]
@@ -45,32 +52,89 @@ fn one_apply_makes_all_nodes_ready_and_pods_and_services_work() {
 
 #[test]
 #[ignore = "needs Kubernetes: make k8s-test"]
-fn pods_outlast_an_update_and_restarts_and_a_deleted_node_is_reclaimed() {
+fn pods_outlast_upgrade_rollback_and_restarts_and_a_deleted_node_is_reclaimed() {
     run_in_lab(|lab| {
-        let cluster = Cluster::without_weave(lab, &NODES)?;
-        // The default is ten minutes.
-        cluster.install_with(&[("WEAVE_RECLAIM_AFTER", "10")])?;
+        let (cluster, released_manifest) = Cluster::with_release(lab, &NODES)?;
+        cluster.kubectl().apply(&released_manifest)?;
         cluster.wait_ready()?;
         cluster.create_pod("server", "node2")?;
         cluster.create_pod("client", "node1")?;
-        check_update_loses_no_packet(&cluster)?;
+        check_upgrade_and_rollback(&cluster, &released_manifest).with_context(|| cluster.diagnosis())?;
         check_flow_cache(&cluster)?;
         check_restarts_of_kubelet_and_node(lab, &cluster)?;
         check_deleted_node_is_reclaimed(&cluster)
     });
 }
 
-fn check_update_loses_no_packet(cluster: &Cluster) -> Result<()> {
-    let server = cluster.pod_address("server")?;
-    std::thread::scope(|scope| {
-        let echo = scope.spawn(|| send_lines_during_update(cluster, &server));
-        let ping = scope.spawn(|| ping_during_update(cluster, &server));
-        let updated = update_agents(cluster);
-        cluster.shell("client", "> /tmp/end")?;
-        let (ping, echo) = (join(ping), join(echo));
-        updated.and(ping).and(echo).with_context(|| cluster.diagnosis())
-    })?;
-    cluster.wait_ready()
+/// Upgrades the last release, rolls back, and upgrades again. Only what an operator can see is checked.
+fn check_upgrade_and_rollback(cluster: &Cluster, released_manifest: &str) -> Result<()> {
+    let kubectl = cluster.kubectl();
+    let mut stranger = cluster::pod("stranger", "node3");
+    stranger["spec"]["containers"][0]["ports"][0]["hostPort"] = json!(HOST_PORT);
+    kubectl.apply(&stranger.to_string())?;
+    kubectl.run(&["expose", "pod", "server", "--name=web", "--port=8080"])?;
+    kubectl.apply(ONLY_CLIENT)?;
+    let (client, _) = enter_pod(cluster, "client", "node1")?;
+    let (server, at_server) = enter_pod(cluster, "server", "node2")?;
+    let (stranger, at_stranger) = enter_pod(cluster, "stranger", "node3")?;
+    let _servers =
+        [Server::start(&server, "server", probe::PORT)?, Server::start(&stranger, "stranger", probe::PORT)?];
+    let (service, node3) =
+        (cluster.service_address("web")?, cluster.node("node3")?.host().address().to_string());
+    let check = || {
+        cluster.responding_pod("client", &service, HTTP_PORT).context("the Service")?;
+        http_get_from_host(cluster.plane().host(), &node3, HOST_PORT, "hostname").context("hostPort")?;
+        Probe::tcp(&client, at_stranger).reply()?;
+        Probe::tcp(&stranger, at_server).with_control(Probe::tcp(&client, at_server)).ensure_dropped()
+    };
+    eventually("the Service, the hostPort and the policy work", check)?;
+
+    // These flows also cover the time in which the nodes have different versions.
+    let mut allowed = Vec::new();
+    for to in [at_server, at_stranger] {
+        allowed.extend([Flow::tcp(&client, to, INTERVAL)?, Flow::udp(&client, to, INTERVAL)?]);
+    }
+    let denied = Flow::udp(&stranger, at_server, INTERVAL)?;
+    for (step, version) in [Version::Today, Version::Released, Version::Today].into_iter().enumerate() {
+        match version {
+            // The default is ten minutes.
+            Version::Today => cluster.install_with(&[("WEAVE_RECLAIM_AFTER", "10")])?,
+            Version::Released => drop(kubectl.apply(released_manifest)?),
+        }
+        wait_for_rollout(cluster, version)?;
+        check().with_context(|| format!("after rollout {step}, of {}", version.number()))?;
+        let name = format!("new{step}");
+        let address = cluster.create_pod(&name, "node1")?;
+        cluster.responding_pod("stranger", &address, HTTP_PORT)?;
+        allowed.iter().try_for_each(|flow| flow.wait_echoes(2))?;
+        ensure!(denied.echoes() == 0, "the policy has lapsed in rollout {step}, of {}", version.number());
+    }
+    drop(denied);
+    allowed.into_iter().try_for_each(|flow| flow.finish_without_loss(1))?;
+    kubectl.run(&["delete", "networkpolicy/only-client", "pod/stranger"]).map(drop)
+}
+
+/// Waits for a pod. Returns its network namespace, and the address for a server in it.
+fn enter_pod(cluster: &Cluster, name: &str, node: &str) -> Result<(Netns, SocketAddr)> {
+    let address = cluster.pod_address(name)?;
+    Ok((cluster.node(node)?.pod_namespace(&address)?, SocketAddr::new(address.parse()?, probe::PORT)))
+}
+
+fn wait_for_rollout(cluster: &Cluster, version: Version) -> Result<()> {
+    cluster.kubectl().run(&[
+        "-n",
+        "kube-system",
+        "rollout",
+        "status",
+        "daemonset/weave-net",
+        &timeout_option(),
+    ])?;
+    cluster.wait_ready()?;
+    for node in NODES {
+        let shown = cluster.weave(node, &["version"])?;
+        ensure!(shown.contains(&format!("agent {}", version.number())), "{node}: {shown}");
+    }
+    Ok(())
 }
 
 fn check_restarts_of_kubelet_and_node(lab: &Lab, cluster: &Cluster) -> Result<()> {
@@ -456,27 +520,10 @@ fn check_exec_and_logs(cluster: &Cluster, pods: &[(String, String)]) -> Result<(
     Ok(())
 }
 
-/// Restarts all agents, as soon as the pod `client` has received responses.
-fn update_agents(cluster: &Cluster) -> Result<()> {
-    eventually("the server responds", || cluster.shell("client", "[ -s /tmp/echoed ] && [ -s /tmp/pings ]"))?;
-    cluster.kubectl().run(&["-n", "kube-system", "rollout", "restart", "daemonset/weave-net"])?;
-    let wait = ["-n", "kube-system", "rollout", "status", "daemonset/weave-net", &timeout_option()];
-    cluster.kubectl().run(&wait).map(drop)
-}
-
-/// Sends 20 lines per second to an echo server on one TCP connection, until the client has the file `/tmp/end`.
-fn send_lines_during_update(cluster: &Cluster, server: &str) -> Result<()> {
-    cluster.shell("server", "nc -ll -p 9000 -e cat < /dev/null > /dev/null 2>&1 &")?;
-    let script = format!(
-        "until [ -e /tmp/end ]; do echo $((i += 1)); sleep 0.05; done | busybox tee /tmp/sent | \
-         busybox timeout 300 nc {server} 9000 > /tmp/echoed && [ -e /tmp/end ] && busybox cmp /tmp/sent /tmp/echoed"
-    );
-    cluster.shell("client", &script).map(drop).context("not all lines came back")
-}
-
 /// Sends streams through a Service to the echo server, until both nodes have cached packets.
 fn check_flow_cache(cluster: &Cluster) -> Result<()> {
     let kubectl = cluster.kubectl();
+    cluster.shell("server", "nc -ll -p 9000 -e cat < /dev/null > /dev/null 2>&1 &")?;
     kubectl.run(&["label", "pod", "server", "role=echo"])?;
     kubectl.run(&["expose", "pod", "server", "--port=90", "--target-port=9000"])?;
     let service = kubectl.get(&["service", "server"])?;
@@ -495,18 +542,6 @@ fn check_flow_cache(cluster: &Cluster) -> Result<()> {
         }
         Ok(())
     })
-}
-
-/// Sends a ping every 10 ms, until the client has the file `/tmp/end`.
-fn ping_during_update(cluster: &Cluster, server: &str) -> Result<()> {
-    let script = format!(
-        "until [ -e /tmp/end ]; do ping -q -i 0.01 -c 300 {server}; done > /tmp/pings; cat /tmp/pings"
-    );
-    let output = cluster.shell("client", &script)?;
-    let rounds: Vec<_> = output.lines().filter(|line| line.contains("packets transmitted")).collect();
-    let is_complete = |line: &&str| line.starts_with("300 packets transmitted, 300 packets received");
-    ensure!(rounds.len() > 1 && rounds.iter().all(is_complete), "{rounds:#?}");
-    Ok(())
 }
 
 /// Creates and deletes many pods while agents are killed. Checks that nothing of the pods is left.

@@ -15,7 +15,7 @@ use weave_netns::capture::Capture;
 use weave_netns::exits::{PARTNER, wait_source};
 use weave_netns::host::UPLINK;
 use weave_netns::ns::Netns;
-use weave_netns::probe::{self, Flow, Server};
+use weave_netns::probe::{self, Flow, Probe, Server};
 use weave_netns::program::Version;
 use weave_netns::prometheus::Prometheus;
 use weave_netns::site::public_node;
@@ -25,7 +25,7 @@ use weave_netns::{Host, Lab, run_in_lab};
 const VALUES: &str = "encryption.enabled=true,image.pullPolicy=Never,env.WEAVE_METRICS_ADDR=:6782";
 /// Makes node2 the exit node for the server outside the cluster.
 const ROUTE: &str = "routes[0].to=203.0.113.0/24,routes[0].via[0]=node2";
-/// Selects both pods, so that today's agents protect them with routing rules, which the release must remove.
+/// Admits only pods, and so no other Node.
 const POLICY: &str =
     "{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: all, namespace: default},
     spec: {podSelector: {}, ingress: [{from: [{podSelector: {}}]}]}}";
@@ -130,15 +130,11 @@ fn check_default_chart(cluster: &KubeadmCluster) -> Result<()> {
     let _server = Server::start(&server_namespace, "server", probe::PORT)?;
     let stream = eventually("the pods connect", || Flow::tcp(&client, server, PING_INTERVAL))?;
 
-    // The pods keep the MTU of VXLAN, while their path moves into the encrypted tunnel.
-    upgrade(cluster, "podAnnotations.step=first")?;
-    wait_for_rollout(cluster)?;
-    stream.wait_echoes(10)?;
     let unencrypted = Capture::start(&*cluster.machines[2].host.ns()?, UPLINK, "udp port 6784")?;
 
     let pings = Flow::udp(&client, server, PING_INTERVAL)?;
     pings.wait_echoes(100)?;
-    upgrade(cluster, "podAnnotations.step=second")?;
+    upgrade(cluster, "podAnnotations.step=upgrade")?;
     wait_for_rollout(cluster)?;
     ensure_at_most(MAX_HANDOVER_GAP, "the rollout's longest pause", pings.finish()?.longest_gap)?;
     stream.wait_echoes(10)?;
@@ -202,7 +198,7 @@ fn run_steps(lab: &Lab, cluster: &mut KubeadmCluster) -> Result<()> {
         })?;
     }
     wait_source(&observer.client, PARTNER, exit)?;
-    ensure!(has_rules_for_policies(cluster)?, "the update has added no routing rules for the policy");
+    ensure_policy_applies(cluster, &observer)?;
     run_bad_updates(cluster, &observer)?;
     observer.step("a scale-down", Expected::Nothing, || {
         kubectl(cluster, "drain node3 --ignore-daemonsets")?;
@@ -220,9 +216,7 @@ fn run_steps(lab: &Lab, cluster: &mut KubeadmCluster) -> Result<()> {
         wait_for_rollout(cluster)
     })?;
     wait_source(&observer.client, PARTNER, exit)?;
-    ensure!(!has_rules_for_policies(cluster)?, "the rollback has left routing rules for the policy");
-    let rules = cluster.machines[1].host.ns()?.ip("rule")?;
-    ensure!(!rules.contains("lookup 8832"), "the rollback has left the rules of a closed node: {rules}");
+    ensure_policy_applies(cluster, &observer)?;
     for flow in [stream, routed] {
         flow.wait_echoes(10)?;
         flow.finish()?;
@@ -232,8 +226,11 @@ fn run_steps(lab: &Lab, cluster: &mut KubeadmCluster) -> Result<()> {
     Ok(())
 }
 
-fn has_rules_for_policies(cluster: &KubeadmCluster) -> Result<bool> {
-    Ok(cluster.machines[1].host.ns()?.ip("rule")?.contains("0x80000000"))
+fn ensure_policy_applies(cluster: &KubeadmCluster, observer: &Observer<'_>) -> Result<()> {
+    let node = cluster.machines[0].host.ns()?;
+    Probe::tcp(&node, observer.server)
+        .with_control(Probe::tcp(&observer.client, observer.server))
+        .ensure_dropped()
 }
 
 fn run_bad_updates(cluster: &KubeadmCluster, observer: &Observer<'_>) -> Result<()> {
