@@ -97,3 +97,32 @@ async fn inspect(engine: &Path, id: &str) -> Result<ListedNetwork> {
     let response = timeout(NAME_TIMEOUT, get_json(engine, &format!("/networks/{id}"))).await??;
     parse_object(response)?.context("Docker does not know it")
 }
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Map, Value};
+    use weave_lab::releases::{assert_contains, stored_texts};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn released_networks_are_read_whole() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut found = Vec::new();
+        for text in stored_texts(DOCKER_NETWORKS.name) {
+            DOCKER_NETWORKS.at(dir.path()).write(&text).unwrap();
+            let networks = DockerNetworks::load(dir.path(), &Notes::default());
+            for (id, stored) in serde_json::from_str::<Map<String, Value>>(&text).unwrap() {
+                let options = networks.get(&id).await;
+                assert_contains(&serde_json::json!(options), &stored);
+                let Network { name, is_internal } = networks.identify(&id, None).await;
+                found.push((name, is_internal, options.leaves_ports_to_docker));
+            }
+        }
+        for (name, is_internal, leaves_ports) in
+            [("shop_front", false, false), ("shop_back", true, false), ("tools", false, true)]
+        {
+            assert!(found.contains(&(name.to_owned(), is_internal, leaves_ports)), "{name}: {found:?}");
+        }
+    }
+}

@@ -35,3 +35,22 @@ pub(super) struct SavedUplinks {
     pub(super) remembered: Remembered,
     pub(super) sources: SourceHistory,
 }
+
+#[cfg(test)]
+mod tests {
+    use weave_lab::releases::{assert_contains, stored_texts};
+    use weave_state_files::data_dir::{UPLINKS, json};
+
+    use super::*;
+
+    #[test]
+    fn released_uplinks_are_read_whole() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = UPLINKS.at(dir.path());
+        for text in stored_texts(UPLINKS.name) {
+            file.write(&text).unwrap();
+            let uplinks: SavedUplinks = file.load(json).unwrap();
+            assert_contains(&serde_json::json!(uplinks), &text.parse().unwrap());
+        }
+    }
+}

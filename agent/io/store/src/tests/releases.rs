@@ -14,6 +14,7 @@ use weave_policy::ClusterState;
 use weave_proto::local::cni::{HostPorts, PENDING_DELS, PendingDel};
 use weave_proto::local::status::IpamStatus;
 use weave_proto::name::bytes_to_hex;
+use weave_proto::networks::Network;
 use weave_reporting::notes::Notes;
 use weave_state_files::data_dir::{self, DNS_NAMES, ENFORCED_POLICIES, SECRET};
 use weave_state_files::identity::Identity;
@@ -87,6 +88,7 @@ fn released_stores_open_with_identity_ring_and_pods() {
         // The report has these fields from the files next to the store.
         for allocation in &mut before.allocations {
             (allocation.runtime_id, allocation.names, allocation.identity) = Default::default();
+            (allocation.host_ports, allocation.other_interfaces) = Default::default();
         }
         let now = Instant::now();
         let after = allocator(loaded, &before, now).status(now);
@@ -153,6 +155,7 @@ async fn released_files_next_to_the_store_are_read_whole() {
         data_dir::USED_TOKENS,
         data_dir::RESTORE,
         data_dir::ROUTES,
+        data_dir::UPLINKS,
     ];
     for Golden { dir, .. } in unpack(|_| true) {
         let attachments: Vec<_> =
@@ -206,6 +209,27 @@ fn released_host_ports_lead_to_their_pods() {
     }
     assert!(pairs.contains(&(None, (8080, 80))), "{pairs:?}");
     assert!(pairs.contains(&(Some([127, 0, 0, 1].into()), (5353, 53))), "{pairs:?}");
+    // Docker's containers have published the first two, and podman's the others. Each range ends with its pair.
+    let local = Some([127, 0, 0, 1].into());
+    for published in [(None, (8081, 80)), (local, (9002, 9002)), (None, (8083, 80)), (None, (20009, 30009))] {
+        assert!(pairs.contains(&published), "{published:?}: {pairs:?}");
+    }
+}
+
+#[test]
+fn released_containers_keep_their_networks() {
+    let mut networks = Vec::new();
+    for Golden { dir, .. } in unpack(|_| true) {
+        for attachment in AttachmentFiles::new(dir.path()).list() {
+            let network = serde_json::from_value::<Option<Network>>(json!(attachment)["member_of"].take());
+            networks.extend(network.unwrap());
+        }
+    }
+    // The first two are networks of Docker, and the others of podman.
+    for (name, is_internal) in [("shop_front", false), ("shop_back", true), ("front", false), ("back", true)]
+    {
+        assert!(networks.contains(&Network { name: name.to_owned(), is_internal }), "{name}: {networks:?}");
+    }
 }
 
 #[test]
