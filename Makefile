@@ -1,7 +1,7 @@
 # `make help` lists the targets.
 #
-# The namespace and Kubernetes tests, the demonstration and the benchmarks run the programs that operators run: those of
-# `make build` and `make image`. Unit tests and simulations use the development build, which checks overflows.
+# `make demo` and `make test` share the development build, which compiles fastest and checks overflows. All other tests with
+# real agents, and the benchmarks, run the programs that operators run: those of `make build` and `make image`.
 
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
@@ -24,17 +24,25 @@ CARGO_AS_USER := $(AS_USER) cargo
 export ONLY ?=
 export STAGE ?= $(if $(ONLY),both,short)
 
+# The build whose agents `make test` runs: debug or release. Only the latter shows faults of the optimiser, so CI uses it.
+# It ignores the environment, where conda's compilers set this variable.
+BUILD := $(if $(filter long,$(STAGE)),release,debug)
+
 # The release from which the tests upgrade.
 LAST_RELEASE := 0.7.0
 
 include tests/prerequisites.mk
 
-# The demonstration and the bench add their package to this command. So cargo selects the same features, and compiles no dependency again.
+# The bench adds its package to this command. So cargo selects the same features, and compiles no dependency again.
 # CHECK_MIR=1 also searches the compiled crates for calls that rustc translates wrongly.
 BUILD_RELEASE := $(if $(filter 1,$(CHECK_MIR)),RUSTC_WRAPPER="$(CURDIR)/lint/mir/rustc.sh") $(CARGO_AS_USER) build $(LOCKED) --release $(addprefix -p ,$(PROGRAMS))
 
-.PHONY: help demo test check build image test-system demo-clean test-unit test-netns k8s-test k8s-ci test-long test-all test-vm \
-        test-cargo test-install test-image test-programs downloads k8s-downloads last-release chaos explore k8s manifest bpf push push-check \
+# With any test among its targets, cargo selects the features of the tests' dependencies, so `make test` compiles nothing again.
+# `scripts` is the smallest test.
+BUILD_DEBUG := $(CARGO_AS_USER) build $(LOCKED) --workspace --bin weave --bin weave-net --bin demo --test scripts
+
+.PHONY: help demo test check build build-debug build-release image test-system demo-clean test-unit test-netns k8s-test k8s-ci test-long test-all test-vm \
+        test-debug test-cargo test-install test-image test-programs downloads k8s-downloads last-release chaos explore k8s manifest bpf push push-check \
         lint lint-docs churn scale scale-agents scale-policies bench bench-instructions bench-tools deb rpm release release-tools test-arm64 tools clean
 
 help:
@@ -44,6 +52,7 @@ help:
 	@echo "  make demo KEEP=1            keep the nodes of the demonstration running, to explore them (root)"
 	@echo "  make test ONLY=guard        run only the tests whose names contain 'guard'; also for test-system and k8s-test"
 	@echo "  make test STAGE=long        run the long stage of these tests; also for test-system and k8s-test"
+	@echo "  make test BUILD=release     run these tests with the agents of \`make build\`, as CI does"
 	@echo "  make k8s KEEP=1             keep a cluster with weave running until you press Enter"
 	@echo "  make chaos SEED=7           repeat a schedule of faults; DURATION=60 runs only its first minute"
 	@echo "  make chaos OPERATORS=4      mix faults with an operator's commands, on four locked fleets side by side"
@@ -51,14 +60,20 @@ help:
 
 SPLIT_DEBUG := $(AS_USER) deploy/split-debug.sh target/release/weave target/release/weave-net
 
-demo: prerequisites ## start a locked mesh of three nodes, switch one off, trace a denied connection, and clean up
-	@[ -e target/release/weave ] || echo "The first build takes about 17 minutes on two cores of 2 GHz. The demonstration then takes some seconds."
-	$(BUILD_RELEASE) -p weave-netns --bin weave --bin weave-net --bin demo
-	@$(SPLIT_DEBUG)
-	@tests/as-root.sh target/release/demo
+demo: build-debug ## start a locked mesh of three nodes, switch one off, trace a denied connection, and clean up
+	@WEAVE_BIN_DIR="$${WEAVE_BIN_DIR:-$$PWD/target/debug}" tests/as-root.sh target/debug/demo
 
-test: $(if $(WEAVE_BIN_DIR),prerequisites,build) ## run the unit tests, and the tests in network namespaces (root)
-	@tests/run.sh test
+TESTED_BUILD := $(if $(WEAVE_BIN_DIR),prerequisites,build-$(BUILD))
+RUN_TESTS := WEAVE_BIN_DIR="$${WEAVE_BIN_DIR:-$$PWD/target/$(BUILD)}" tests/run.sh test
+
+test: $(TESTED_BUILD) ## run the unit tests, and the tests in network namespaces (root)
+	@$(RUN_TESTS)
+
+build-debug: prerequisites
+	@[ -e target/debug/weave ] || echo "The first build takes about 8 minutes on two cores of 2 GHz."
+	$(BUILD_DEBUG)
+
+build-release: build
 
 check: prerequisites ## check format and clippy, and run the unit tests of the crates that differ from BASE (default: the last commit)
 	$(CARGO_AS_USER) fmt --all --check
@@ -93,16 +108,17 @@ deb: build ## build the Debian package for this machine in target
 test-system: build downloads last-release ## run the tests with container runtimes, systemd, a browser and the last release (root)
 	@tests/run.sh test-system
 
-demo-clean: prerequisites ## remove the nodes that `make demo KEEP=1` kept (root)
-	@$(BUILD_RELEASE) --quiet -p weave-netns --bin demo
-	@target/release/demo --clean
+demo-clean: build-debug ## remove the nodes that `make demo KEEP=1` kept (root)
+	@target/debug/demo --clean
 
-LONG_TARGETS := test test-system k8s-test test-cargo test-install test-image lint-docs
+LONG_TARGETS := test test-system k8s-test test-debug test-cargo test-install test-image lint-docs
 
 test-long: prerequisites ## run the long stage: most clusters, large meshes, chaos, valgrind, `cargo install` and the Dockerfile (root)
 	$(MAKE) --keep-going STAGE=long $(LONG_TARGETS)
 
-test-all: lint test test-system k8s-test test-long test-vm ## run all checks and tests, as a release requires (root)
+test-all: prerequisites ## run all checks and tests, as a release requires (root)
+	$(MAKE) BUILD=release lint test test-system k8s-test
+	$(MAKE) BUILD=release test-long test-vm
 
 test-programs: prerequisites
 	$(CARGO_AS_USER) build $(LOCKED) --workspace --tests
@@ -127,11 +143,11 @@ k8s-downloads: prerequisites
 last-release: test-programs
 	tests/netns/fetch-release.sh $(LAST_RELEASE)
 
-test-unit: prerequisites ## run the first half of `make test`, which needs no release build (root)
+test-unit: prerequisites ## run the first half of `make test`, which starts no agent (root)
 	@PROFILES=default tests/run.sh test
 
-test-netns: $(if $(WEAVE_BIN_DIR),prerequisites,build) ## run the second half of `make test`: real agents in network namespaces (root)
-	@PROFILES=netns tests/run.sh test
+test-netns: $(TESTED_BUILD) ## run the second half of `make test`: real agents in network namespaces (root)
+	@PROFILES=netns $(RUN_TESTS)
 
 test-vm: build ## run the tests in virtual machines, on amd64 and arm64; needs `make release-tools` (root)
 	tests/netns/fetch-kernel.sh
@@ -150,6 +166,9 @@ chaos: build test-programs $(if $(filter 0,$(OPERATORS)),,last-release) ## run f
 
 explore: prerequisites ## run properties, simulations and fuzz targets with new seeds for DURATION=600 seconds
 	@$(AS_USER) tests/explore.sh "$(DURATION)" "$(ONLY)"
+
+test-debug: prerequisites ## run `make test` as a newcomer does, with the agents of the development build (root)
+	$(MAKE) test STAGE=short BUILD=debug
 
 test-cargo: prerequisites ## run `cargo test` as an ordinary user, who exists only in a user namespace
 	$(AS_USER) unshare --map-user=65534 --map-group=65534 cargo test $(LOCKED) --quiet

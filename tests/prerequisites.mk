@@ -31,6 +31,7 @@ NEEDS_test-cargo = $(COMPILER) namespaces disk=7
 NEEDS_downloads = root debian
 NEEDS_k8s-downloads = root debian conda=kubelet
 NEEDS_last-release = $(COMPILER) git:git release=$(LAST_RELEASE)
+NEEDS_test-debug = $(NEEDS_test)
 NEEDS_test-unit = $(NEEDS_test)
 NEEDS_test-netns = $(NEEDS_test)
 NEEDS_test-system = $(NEEDS_test) $(SYSTEM_TOOLS) debian disk=14 cache=$(if $(filter short,$(STAGE)),2,3) release=$(LAST_RELEASE)

@@ -34,7 +34,7 @@ jobs:
         target: >-
           ${{ fromJSON(
           inputs.stage != 'long' && '["lint", "test", "test-system", "k8s-test"]' ||
-          inputs.stage == 'long' && '["test", "test-system", "k8s-test", "test-cargo", "test-install", "test-image", "lint-docs"]'
+          inputs.stage == 'long' && '["test", "test-system", "k8s-test", "test-debug", "test-cargo", "test-install", "test-image", "lint-docs"]'
           ) }}
     runs-on: ubuntu-24.04
     timeout-minutes: 240
@@ -61,4 +61,4 @@ jobs:
           rustup component add clippy rustfmt
           make tools TOOLS="modprobe:kmod sysctl:procps"
       - run: .github/free-disk.sh /runner/usr ${{ matrix.target }}
-      - run: make ${{ matrix.target }}
+      - run: make ${{ matrix.target }} BUILD=release
