@@ -58,8 +58,6 @@ help:
 	@echo "  make chaos OPERATORS=4      mix faults with an operator's commands, on four locked fleets side by side"
 	@echo "  make bench PARTS=cni        run only one part: dataplane, tunnels, cni, or another that target/release/bench --help lists"
 
-SPLIT_DEBUG := $(AS_USER) deploy/split-debug.sh target/release/weave target/release/weave-net
-
 demo: build-debug ## start a locked mesh of three nodes, switch one off, trace a denied connection, and clean up
 	@WEAVE_BIN_DIR="$${WEAVE_BIN_DIR:-$$PWD/target/debug}" tests/as-root.sh target/debug/demo
 
@@ -82,7 +80,6 @@ check: prerequisites ## check format and clippy, and run the unit tests of the c
 
 build: prerequisites ## build the binaries `weave` and `weave-net` in target/release
 	$(BUILD_RELEASE)
-	@$(SPLIT_DEBUG)
 
 # The CNI plugin runs on the host, which may have another C library. So it is linked statically.
 IMAGE_TARGET := $(shell uname -m)-unknown-linux-gnu

@@ -10,6 +10,9 @@ target=$machine-unknown-linux-gnu
 export CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_LINKER=x86_64-linux-gnu-gcc
 export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc
 
+# For the archive with the line numbers of backtraces.
+export CARGO_PROFILE_RELEASE_DEBUG=line-tables-only
+
 # Paths of this machine must not get into the binaries.
 flags="--remap-path-prefix=$PWD=/weave --remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=/cargo"
 flags+=" --remap-path-prefix=$(rustc --print sysroot)=/rust"
