@@ -379,9 +379,21 @@ impl Host {
 
     /// Returns the resident memory of the agent in KiB.
     pub fn memory_kib(&self) -> Result<u64> {
+        self.status_kib("VmRSS:")
+    }
+
+    /// Returns the resident memory that the agent has allocated. It excludes the binary, whose size depends on the build.
+    pub fn allocated_kib(&self) -> Result<u64> {
+        self.status_kib("RssAnon:")
+    }
+
+    fn status_kib(&self, field: &str) -> Result<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid()?))?;
-        let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
-        line.trim().trim_end_matches(" kB").parse().context("reading VmRSS")
+        let line = status
+            .lines()
+            .find_map(|line| line.strip_prefix(field))
+            .with_context(|| format!("no {field}"))?;
+        line.trim().trim_end_matches(" kB").parse().with_context(|| format!("reading {field}"))
     }
 
     /// Returns the processor time of all threads of the agent so far.

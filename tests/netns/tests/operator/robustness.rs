@@ -15,8 +15,8 @@ use weave_netns::{Host, eventually, run_in_lab};
 
 /// How long a client waits after garbage, to which the agent need not respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Limit for the agent's memory afterwards. An idle agent uses less, also without compiler optimizations.
-const MAX_MEMORY_KIB: u64 = 64 * 1024;
+/// Limit for the agent's allocated memory afterwards.
+const MAX_MEMORY_KIB: u64 = 32 * 1024;
 
 #[test]
 #[ignore = "needs root: make test"]
@@ -42,8 +42,8 @@ fn garbage_on_every_socket_changes_nothing() {
         }
         ensure!(target.is_running()?, "garbage ended the agent");
         still_works(target, &one, &other)?;
-        let memory = target.memory_kib()?;
-        ensure!(memory < MAX_MEMORY_KIB, "the agent uses {memory} KiB");
+        let memory = target.allocated_kib()?;
+        ensure!(memory < MAX_MEMORY_KIB, "the agent has allocated {memory} KiB");
         Ok(())
     });
 }
