@@ -68,7 +68,7 @@ test: $(TESTED_BUILD) ## run the unit tests, and the tests in network namespaces
 	@$(RUN_TESTS)
 
 build-debug: prerequisites
-	@[ -e target/debug/weave ] || echo "The first build takes about 8 minutes on two cores of 2 GHz."
+	@[ -e target/debug/weave ] || echo "The first build takes about seven minutes on two cores of 2 GHz."
 	$(BUILD_DEBUG)
 
 build-release: build
