@@ -1,4 +1,7 @@
-//! The verb ADD of `weave-net`.
+//! The verb ADD of `weave-net`, which the container runtime calls for each new pod.
+//!
+//! The plugin decides nothing. It sends the request and the pod's network namespace to the agent's socket, and
+//! prints the agent's response as the CNI result.
 //!
 //! If the configuration names another IPAM plugin, the *delegate*, that plugin chooses the pod's address. Its
 //! answer is a `Lease`.

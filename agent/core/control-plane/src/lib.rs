@@ -6,6 +6,9 @@
 //!                          ^──── gossip, requests ─────│
 //! ```
 //!
+//! The *topology* knows the peers (`weave_topology`), the *allocator* their addresses (`weave_ipam`), and the *overlay*
+//! selects the path to each of them (`weave_paths`).
+//!
 //! Each of the three has the same interface: `handle_*` methods for events, and a queue of outputs. The
 //! control plane translates the outputs of one into events of another, and puts all others into one queue. The agent
 //! performs this queue in order:

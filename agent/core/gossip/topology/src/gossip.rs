@@ -1,5 +1,8 @@
 //! Selects the advertisements and digests to send on each link.
 //!
+//! A *link* is the control connection to a neighbour. A peer's *advertisement* says who it is, and to whom it
+//! has links. Once all advertisements have spread, each peer knows the whole mesh.
+//!
 //! * **Publish.** A new version of this peer's advertisement is sent to all neighbours at once.
 //! * **Announce.** When another peer's new advertisement arrives, this peer sends its neighbours only the
 //!   version, as *news*. A peer requests the advertisement from the first neighbour that announces it, and so

@@ -1,5 +1,8 @@
 //! Selects the path that carries a peer's packets.
 //!
+//! A path is VXLAN in the kernel (`fastdp`), an encrypted tunnel over UDP (`sleeve`) or QUIC, or a relay through
+//! another node.
+//!
 //! ```text
 //!                      a better path has been alive for its hold time
 //!                 ┌──────────────────────────────────────────────────────┐
