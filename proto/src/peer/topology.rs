@@ -82,11 +82,16 @@ impl Features {
     /// Has encrypted tunnels, and negotiates their keys with a neighbour by a
     /// [`MeshHandshake`](super::MeshHandshake) on their link.
     pub const RENEWAL: Self = Self(1 << 23);
-    /// Requires encryption with peers that it sees at a public address outside its own subnets, and sends
-    /// [`EncryptionTerms`](super::EncryptionTerms) to each neighbour.
+    /// Requires encryption with peers that it sees at a public address, and sends
+    /// [`EncryptionTerms`](super::EncryptionTerms) to each neighbour. Its own subnets are exempt, except as
+    /// [`Self::SHARED_SUBNETS`] says.
     pub const AUTO_ENCRYPT: Self = Self(1 << 24);
     /// Lists the [`networks`](crate::networks) of all its containers, and separates them.
     pub const NETWORKS: Self = Self(1 << 25);
+    /// Assumes that strangers share its public IPv4 subnets. Between two peers with this flag,
+    /// [`Self::AUTO_ENCRYPT`] exempts no such subnet. Both need it, because a peer without a link must predict
+    /// the other's decision, and loses its packets if it is wrong.
+    pub const SHARED_SUBNETS: Self = Self(1 << 26);
 
     /// What every agent has, and sends. Peers refuse a [`Hello`](super::Hello) without these features. Only
     /// that check may test them, because a stored peer keeps the features of its last advertisement.
@@ -103,6 +108,12 @@ impl Features {
     #[must_use]
     pub const fn with(self, other: Self) -> Self {
         Self(self.0 | other.0)
+    }
+
+    /// Returns the intersection of both sets.
+    #[must_use]
+    pub const fn common(self, other: Self) -> Self {
+        Self(self.0 & other.0)
     }
 
     /// Returns whether the set contains all of `other`.

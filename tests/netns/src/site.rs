@@ -158,6 +158,19 @@ pub fn public_node(lab: &Lab, name: &str) -> Result<Arc<Host>> {
     Ok(node)
 }
 
+/// Creates two nodes in the public subnet 198.18.0.0/22, which have no other neighbours, and no agents yet.
+pub fn public_lan(lab: &Lab) -> Result<Vec<Arc<Host>>> {
+    let options = |name, third| HostOptions::new(name).behind_router(Ipv4Addr::new(198, 18, third, 1));
+    let hosts = vec![lab.host_with(options("a", 0))?, lab.host_with(options("b", 3))?];
+    let (a, b) = (hosts[0].ns()?, hosts[1].ns()?);
+    a.ip(&format!("link add {UPLINK} type veth peer name {UPLINK} netns {}", b.name()))?;
+    for host in &hosts {
+        let address = host.address();
+        host.ns()?.ip_batch(&format!("addr add {address}/22 dev {UPLINK}\nlink set {UPLINK} up\n"))?;
+    }
+    Ok(hosts)
+}
+
 /// Creates the provider of the node `name`, and routes its public network to it.
 fn add_provider(lab: &Lab, name: &str) -> Result<Arc<Host>> {
     let provider = lab.host(&format!("{name}-isp"))?;

@@ -34,7 +34,8 @@ pub struct JoinCost {
     pub in_all: TrafficCost,
 }
 
-/// Returns the default configuration of an agent. All machines are in its subnet.
+/// Returns the default configuration of an agent. All machines are in its subnet, and stand for a private LAN.
+/// Their addresses are public, so it lacks [`Features::SHARED_SUBNETS`].
 pub fn default_setup() -> Setup {
     let features = Features::FASTDP.with(Features::SLEEVE).with(Features::QUIC).with(Features::RELAY);
     let own_subnets = Vec::from_iter(Cidr::containing(addr(0).ip(), 16));

@@ -23,6 +23,7 @@ use weave_node::net::overlap::{self, RangeChoice};
 use weave_node::net::own::has_device;
 use weave_proto::Cidr;
 use weave_proto::names::USUAL;
+use weave_proto::peer::Features;
 use weave_settings::resolve::Resolved;
 use weave_settings::sources::{Invocation, MeshValues, Source};
 use weave_settings::table::{IPV6_PREFIX, RANGE};
@@ -249,7 +250,10 @@ fn check_tunnels(settings: &Settings) -> Result<()> {
     let policy = derived::encryption_policy(settings)?;
     let peers = Store::preview(&settings.paths.data_dir, &machine(settings))?.peers;
     let mut addresses = peers.iter().filter_map(|peer| Some(peer.underlay?.ip()));
-    if let Some(public) = addresses.find(|&address| policy.requires_encryption(address)) {
+    // A peer that lacks the feature gets it with its upgrade, and nothing checks this node then.
+    if let Some(public) =
+        addresses.find(|&address| policy.requires_encryption(address, Features::SHARED_SUBNETS))
+    {
         open_clone_device().with_context(|| {
             format!(
                 "this node cannot encrypt its packets to the public address {public}. Make /dev/net/tun \

@@ -99,9 +99,9 @@ impl MethodStatus {
 pub enum EncryptionCause {
     /// One of the two nodes has `--encrypt=true`.
     Setting,
-    /// The peer has a public address outside this node's subnets.
+    /// The peer has a public address.
     PublicAddress,
-    /// The peer sees this node at a public address outside its own subnets.
+    /// The peer sees this node at a public address.
     Peer,
     /// The path may cross the internet. The peer's address, or its decision, is not known.
     Precaution,

@@ -1,4 +1,4 @@
-//! Without an option, packets that cross the internet are encrypted, and those within a LAN are not.
+//! Without an option, packets that cross the internet are encrypted, and those within a private LAN are not.
 //!
 //! The lab's underlay has private addresses. So only its end of a path sees a public address.
 
@@ -12,8 +12,8 @@ use weave_netns::cni::INTERFACE;
 use weave_netns::host::UPLINK;
 use weave_netns::lab::others;
 use weave_netns::probe::{self, Probe};
-use weave_netns::site::{Nat, Site, public_node};
-use weave_netns::{AgentOptions, Host, HostOptions, Pair, eventually, run_in_lab};
+use weave_netns::site::{Nat, Site, public_lan, public_node};
+use weave_netns::{AgentOptions, Host, Pair, eventually, run_in_lab};
 
 /// Unencrypted packets on an uplink: those of fastdp, and those of pods without a tunnel.
 const UNENCRYPTED: &str = "udp port 6784 or net 10.32.0.0/12";
@@ -66,7 +66,7 @@ fn only_the_path_to_a_public_address_is_encrypted() {
 
         a.wait_path_alive(&near, "fastdp")?;
         ensure_shows(&a, &["status"], "auto (packets of pods travel encrypted only to and from far)")?;
-        ensure_shows(&a, &["status", "connections"], "public address in another subnet")?;
+        ensure_shows(&a, &["status", "connections"], "the peer has a public address")?;
         ensure_shows(&far, &["status", "connections"], "the peer sees this node at a public address")?;
         ensure_shows(&a, &["check"], "4 paths must be encrypted")?;
 
@@ -107,25 +107,24 @@ fn no_unencrypted_packet_passes_a_nat() {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn public_lan_keeps_vxlan_while_it_is_one_subnet() {
+fn public_subnet_is_encrypted_unless_both_nodes_trust_it() {
     run_in_lab(|lab| {
-        let options = |name, third| HostOptions::new(name).behind_router(Ipv4Addr::new(198, 18, third, 1));
-        let hosts = vec![lab.host_with(options("a", 0))?, lab.host_with(options("b", 3))?];
-        let (a, b) = (hosts[0].ns()?, hosts[1].ns()?);
-        a.ip(&format!("link add {UPLINK} type veth peer name {UPLINK} netns {}", b.name()))?;
-        for host in &hosts {
-            let address = host.address();
-            host.ns()?.ip_batch(&format!("addr add {address}/22 dev {UPLINK}\nlink set {UPLINK} up\n"))?;
-            host.launch(&AgentOptions::founder(2, &others(&hosts, host)))?;
-        }
-        let pair = Pair::from_hosts(hosts)?;
-        pair.wait_methods(["fastdp"; 2])?;
-
-        a.ip_batch(&format!(
-            "addr add 198.18.0.1/24 dev {UPLINK}\nroute add default dev {UPLINK}\naddr del 198.18.0.1/22 dev {UPLINK}\n"
-        ))?;
+        let hosts = public_lan(lab)?;
+        let unencrypted = Capture::start(&*hosts[0].ns()?, UPLINK, UNENCRYPTED)?;
+        let options = |host: &Arc<Host>| AgentOptions::founder(2, &others(&hosts, host));
+        hosts.iter().try_for_each(|host| host.launch(&options(host)))?;
+        let pair = Pair::from_hosts(hosts.clone())?;
         pair.wait_methods(["sleeve"; 2])?;
-        pair.wait_reachable("the pods reach each other by sleeve")?;
+
+        let trust = |host: &Arc<Host>| {
+            host.stop_agent()?;
+            host.launch(&options(host).flag("--trusted-subnets=198.18.0.0/22"))?;
+            pair.wait_reachable("the pods reach each other again")
+        };
+        trust(&hosts[0])?;
+        ensure_none(unencrypted)?;
+        trust(&hosts[1])?;
+        pair.wait_methods(["fastdp"; 2])?;
         pair.transfer(1 << 20)
     });
 }

@@ -15,7 +15,7 @@ use weave_netns::lab::others;
 use weave_netns::pair::PASSWORD;
 use weave_netns::probe::{self, Flow, Server};
 use weave_netns::program::Version::{self, Released, Today};
-use weave_netns::site::public_node;
+use weave_netns::site::{public_lan, public_node};
 use weave_netns::wait::{pause, until};
 use weave_netns::{AgentOptions, Host, HostOptions, Lab, Pair, PathKind, Pod, eventually, run_in_lab};
 
@@ -241,6 +241,43 @@ fn upgrade_across_the_internet(lab: &Lab, flags: &[&str]) -> Result<()> {
     let seen = unencrypted.finish()?;
     ensure!(seen.is_empty(), "unencrypted packets: {seen:?}");
     finish_resumed(flow)
+}
+
+#[test]
+#[ignore = "needs the last release: make test-system"]
+fn public_subnet_is_encrypted_only_while_both_nodes_are_upgraded() {
+    run_in_lab(|lab| {
+        let hosts = public_lan(lab)?;
+        for host in &hosts {
+            host.install(Released, Released)?;
+        }
+        // The second node cannot encrypt, so a peer that required it would cut their path.
+        let options = |host: &Arc<Host>| AgentOptions::founder(2, &others(&hosts, host));
+        hosts[0].launch(&options(&hosts[0]))?;
+        hosts[1].launch(&options(&hosts[1]).flag("--methods=fastdp"))?;
+        let pair = Pair::from_hosts(hosts.clone())?;
+        let replace = |host: &Arc<Host>, version, kind| {
+            host.stop_agent()?;
+            host.install(version, version)?;
+            host.launch(&options(host))?;
+            host.wait_ready()?;
+            pair.wait_path_alive(kind)?;
+            pair.wait_reachable("the pods reach each other")?;
+            pair.transfer(1 << 20)
+        };
+        let stream = Flow::tcp(pair.one.ns(), pair.other.service(), INTERVAL)?;
+        let datagrams = [
+            Flow::udp(pair.one.ns(), pair.other.service(), INTERVAL)?,
+            Flow::udp(pair.other.ns(), pair.one.service(), INTERVAL)?,
+        ];
+
+        replace(&hosts[0], Today, PathKind::Fastdp)?;
+        datagrams.into_iter().try_for_each(finish_resumed)?;
+        replace(&hosts[1], Today, PathKind::Sleeve)?;
+        replace(&hosts[0], Released, PathKind::Fastdp)?;
+        replace(&hosts[1], Released, PathKind::Fastdp)?;
+        finish_resumed(stream)
+    });
 }
 
 /// Waits until a datagram that fills the MTU of VXLAN arrives, and one of several fragments. The first of them

@@ -1,4 +1,4 @@
-//! A large mesh of several LANs with public addresses encrypts only between them, although most pairs have no link.
+//! The ends of a path between public addresses agree on its encryption, although most pairs of a large mesh have no link.
 
 use std::net::Ipv4Addr;
 use std::num::NonZeroUsize;
@@ -8,6 +8,7 @@ use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use weave_paths::{EncryptionMode, EncryptionPolicy, Method, Path};
 use weave_proto::Cidr;
+use weave_proto::peer::Features;
 use weave_sim::large_mesh::default_setup;
 use weave_sim::world::{NodeIndex, Setup};
 use weave_sim::{Step, World};
@@ -20,11 +21,16 @@ const LAN: u8 = 28;
 const FASTDP: Option<Path> = Some(Path::direct(Method::FastDp));
 const SLEEVE: Option<Path> = Some(Path::direct(Method::Sleeve));
 
+/// Returns the configuration of an agent that exempts its subnet, as 0.7.0 does.
 fn setup(node: NodeIndex, mode: EncryptionMode, prefix: u8) -> Setup {
     let address = Ipv4Addr::from_bits(Ipv4Addr::new(198, 18, 0, 1).to_bits() + node as u32).into();
     let own_subnets = Vec::from_iter(Cidr::containing(address, prefix));
     let encryption = EncryptionPolicy { mode, trusted: Vec::new(), own_subnets };
     Setup { encryption, conn_limit: NonZeroUsize::new(PEERS - 1), ..default_setup() }
+}
+
+fn upgraded(setup: Setup) -> Setup {
+    Setup { features: setup.features.with(Features::SHARED_SUBNETS), ..setup }
 }
 
 fn mesh(seed: u64, setup_of: impl FnMut(NodeIndex) -> Setup) -> World {
@@ -40,8 +46,10 @@ fn pairs() -> impl Iterator<Item = (NodeIndex, NodeIndex)> {
 }
 
 fn must_encrypt(world: &World, one: NodeIndex, other: NodeIndex) -> bool {
-    let requires =
-        |at, peer| world.machine(at).setup.encryption.requires_encryption(world.machine(peer).addr.ip());
+    let requires = |at, peer| {
+        let (own, peer) = (&world.machine(at).setup, world.machine(peer));
+        own.encryption.requires_encryption(peer.addr.ip(), own.features.common(peer.setup.features))
+    };
     requires(one, other) || requires(other, one)
 }
 
@@ -87,6 +95,29 @@ fn both_ends_agree_in_any_mix_of_settings() {
         let opening = world.run_with_probes(SECOND);
         assert!(world.has_session_on_demand(5, far) && world.has_session_on_demand(far, 5), "seed {seed}");
         assert_eq!(opening.dials, 0, "seed {seed}");
+    }
+}
+
+#[test]
+fn upgrade_and_rollback_in_one_subnet_need_no_link() {
+    const FIRST: NodeIndex = PEERS - 1;
+    let released = |node| setup(node, EncryptionMode::Auto, 24);
+    let mut world = mesh(1, released);
+    world.run_with_probes(45 * SECOND);
+    let second = stranger(&world, FIRST, (0..PEERS).rev());
+
+    for (node, is_upgrade) in [(FIRST, true), (second, true), (FIRST, false)] {
+        world.step(Step::CrashAfter(node, 0));
+        world.run_with_probes(10 * SECOND);
+        world.configure(node, if is_upgrade { upgraded(released(node)) } else { released(node) });
+        world.step(Step::Start(node));
+        world.run_with_probes(20 * SECOND);
+
+        assert_eq!(must_encrypt(&world, FIRST, second), node == second);
+        for (from, to) in pairs() {
+            let expected = if must_encrypt(&world, from, to) { SLEEVE } else { FASTDP };
+            assert_eq!(world.path(from, to), expected, "after {node}: {from} to {to}");
+        }
     }
 }
 

@@ -70,7 +70,8 @@ fn paths(world: &World) -> Vec<Option<Path>> {
 /// Returns whether one of two nodes requires encryption between them.
 fn requires_encryption(world: &World, (one, other): (NodeIndex, NodeIndex)) -> bool {
     let requires = |at: NodeIndex, peer: NodeIndex| {
-        world.machine(at).setup.encryption.requires_encryption(world.machine(peer).addr.ip())
+        let (own, peer) = (&world.machine(at).setup, world.machine(peer));
+        own.encryption.requires_encryption(peer.addr.ip(), own.features.common(peer.setup.features))
     };
     requires(one, other) || requires(other, one)
 }

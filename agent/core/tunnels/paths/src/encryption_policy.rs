@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use weave_proto::Cidr;
 use weave_proto::addr::{IPV6_SITE_PREFIX, is_public};
+use weave_proto::peer::Features;
 
 /// With which peers a node requires encryption, apart from those in its trusted networks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -11,7 +12,7 @@ pub enum EncryptionMode {
     /// With none. It still encrypts for a peer that requires it.
     #[default]
     Never,
-    /// With those at a public address outside its own subnets.
+    /// With those at a public address, except in its own IPv6 site.
     Auto,
     /// With all.
     Always,
@@ -29,20 +30,25 @@ pub struct EncryptionPolicy {
 }
 
 impl EncryptionPolicy {
-    /// Returns whether packets to and from an address must be encrypted.
-    pub fn requires_encryption(&self, addr: IpAddr) -> bool {
+    /// Returns whether packets to and from an address must be encrypted. `common` are the features that both ends
+    /// have.
+    pub fn requires_encryption(&self, addr: IpAddr, common: Features) -> bool {
         let addr = addr.to_canonical();
         let is_required = match self.mode {
             EncryptionMode::Never => false,
-            EncryptionMode::Auto => is_public(addr) && !self.is_in_own_subnet(addr),
+            EncryptionMode::Auto => is_public(addr) && !self.is_in_own_network(addr, common),
             EncryptionMode::Always => true,
         };
         is_required && !self.trusted.iter().any(|network| network.contains(addr))
     }
 
     /// Returns whether an address is in one of this node's subnets. For IPv6, the rest of their site counts too.
-    pub(crate) fn is_in_own_subnet(&self, addr: IpAddr) -> bool {
+    /// A public IPv4 subnet does not count, because hosting providers put many customers into one.
+    pub(crate) fn is_in_own_network(&self, addr: IpAddr, common: Features) -> bool {
         let addr = addr.to_canonical();
+        if addr.is_ipv4() && is_public(addr) && common.has(Features::SHARED_SUBNETS) {
+            return false;
+        }
         let site = if addr.is_ipv6() { Cidr::containing(addr, IPV6_SITE_PREFIX) } else { None };
         let near = site.unwrap_or_else(|| Cidr::host(addr));
         self.own_subnets.iter().any(|subnet| subnet.overlaps(near))
@@ -54,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn auto_encrypts_only_to_public_addresses_of_other_networks() {
+    fn auto_encrypts_to_public_addresses_unless_they_are_exempt() {
         let networks = |texts: &[&str]| texts.iter().map(|text| text.parse().unwrap()).collect();
         let policy = EncryptionPolicy {
             mode: EncryptionMode::Auto,
@@ -62,12 +68,18 @@ mod tests {
             own_subnets: networks(&["198.18.0.0/22", "192.0.2.7/32", "2001:db8:0:101::/64"]),
         };
         let private = ["10.1.2.3", "172.31.0.1", "192.168.9.9", "100.127.0.1", "fd00::1", "::ffff:10.1.2.3"];
-        let exempt = ["198.18.3.9", "::ffff:198.18.3.9", "2001:db8:0:1ff::1", "203.0.113.127"];
-        for addr in private.into_iter().chain(exempt) {
-            assert!(!policy.requires_encryption(addr.parse().unwrap()), "{addr}");
+        let requires = |addr: &str| {
+            [Features::SHARED_SUBNETS, Features::default()]
+                .map(|common| policy.requires_encryption(addr.parse().unwrap(), common))
+        };
+        for addr in private.into_iter().chain(["2001:db8:0:1ff::1", "203.0.113.127"]) {
+            assert_eq!(requires(addr), [false, false], "{addr}");
+        }
+        for addr in ["198.18.3.9", "::ffff:198.18.3.9"] {
+            assert_eq!(requires(addr), [true, false], "{addr}");
         }
         for addr in ["198.18.4.1", "192.0.2.8", "203.0.113.128", "100.128.0.1", "2001:db8:0:200::1"] {
-            assert!(policy.requires_encryption(addr.parse().unwrap()), "{addr}");
+            assert_eq!(requires(addr), [true, true], "{addr}");
         }
     }
 }

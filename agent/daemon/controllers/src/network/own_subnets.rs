@@ -1,4 +1,4 @@
-//! Keeps the control plane informed of the node's subnets. Peers at public addresses outside them get encrypted packets.
+//! Keeps the control plane informed of the node's subnets, on which it depends whether a path is encrypted.
 
 use std::time::Duration;
 

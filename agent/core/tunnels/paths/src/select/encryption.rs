@@ -77,10 +77,15 @@ impl Overlay {
         }
     }
 
+    /// Returns whether this node's policy requires encryption with a peer at this address.
+    pub(super) fn policy_requires_encryption(&self, state: &PeerState, addr: IpAddr) -> bool {
+        self.encryption.requires_encryption(addr, self.own_features.common(state.info.features))
+    }
+
     fn own_cause(&self, state: &PeerState) -> Option<EncryptionCause> {
         match (self.encryption.mode, state.info.underlay) {
             (EncryptionMode::Never, _) => None,
-            (_, Some(addr)) if !self.encryption.requires_encryption(addr) => None,
+            (_, Some(addr)) if !self.policy_requires_encryption(state, addr) => None,
             (EncryptionMode::Always, _) => Some(EncryptionCause::Setting),
             (EncryptionMode::Auto, Some(_)) => Some(EncryptionCause::PublicAddress),
             (EncryptionMode::Auto, None) => Some(EncryptionCause::Precaution),
@@ -106,14 +111,14 @@ impl Overlay {
         }
     }
 
-    /// Returns whether a peer without terms may see this node at a public address outside its subnets.
+    /// Returns whether a peer without terms may see this node at a public address outside its own network.
     fn may_look_public_to(&self, state: &PeerState) -> bool {
         let Some(underlay) = state.info.underlay.map(|addr| addr.to_canonical()) else { return true };
         // A NAT hides from at least one end how the other sees it.
         if state.info.obstacle.is_some() && !state.has_working_fastdp() {
             return true;
         }
-        if self.encryption.is_in_own_subnet(underlay) {
+        if self.encryption.is_in_own_network(underlay, self.own_features.common(state.info.features)) {
             return false;
         }
 

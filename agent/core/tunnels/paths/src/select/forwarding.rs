@@ -85,13 +85,13 @@ impl Overlay {
             }
             let (Some(underlay), Some(overlay)) = (state.info.underlay, state.info.overlay) else { continue };
 
-            let is_accepted = self.accepts_vxlan(underlay, &must_encrypt);
+            let is_accepted = self.accepts_vxlan(state, underlay, &must_encrypt);
             table.vteps.push(Vtep { peer, underlay, overlay, is_accepted });
             if is_accepted {
                 table.vxlan_from.insert(underlay);
             }
             if let Some(source) = state.vxlan_source
-                && self.accepts_vxlan(source, &must_encrypt)
+                && self.accepts_vxlan(state, source, &must_encrypt)
             {
                 table.vxlan_from.insert(source);
             }
@@ -105,8 +105,8 @@ impl Overlay {
     /// This node accepts VXLAN only from addresses with which its policy requires no encryption. It never
     /// accepts VXLAN from the address of a peer that must encrypt, even if another peer has the same address:
     /// both may be behind one router.
-    fn accepts_vxlan(&self, source: IpAddr, must_encrypt: &BTreeSet<IpAddr>) -> bool {
-        !self.encryption.requires_encryption(source) && !must_encrypt.contains(&source)
+    fn accepts_vxlan(&self, state: &PeerState, source: IpAddr, must_encrypt: &BTreeSet<IpAddr>) -> bool {
+        !self.policy_requires_encryption(state, source) && !must_encrypt.contains(&source)
     }
 
     /// Returns the route to a peer's pods, or why they cannot be reached.

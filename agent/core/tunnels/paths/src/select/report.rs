@@ -215,7 +215,7 @@ fn selection_reason(
 const fn requirement(cause: EncryptionCause) -> &'static str {
     match cause {
         EncryptionCause::Setting | EncryptionCause::Other => "encryption required",
-        EncryptionCause::PublicAddress => "encryption required: public address in another subnet",
+        EncryptionCause::PublicAddress => "encryption required: the peer has a public address",
         EncryptionCause::Peer => "encryption required: the peer sees this node at a public address",
         EncryptionCause::Precaution => "encryption required: the path may cross the internet",
     }

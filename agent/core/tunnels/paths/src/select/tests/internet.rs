@@ -5,7 +5,8 @@ use weave_proto::local::status::{EncryptionCause, Obstacle};
 
 use super::*;
 
-const AUTO: Features = ALL.with(Features::AUTO_ENCRYPT);
+/// The features of today's agents. Those of 0.7.0 have [`ALL`].
+const TODAY: Features = ALL.with(Features::SHARED_SUBNETS);
 
 /// One end of a path.
 #[derive(Debug, Clone, Copy)]
@@ -15,11 +16,13 @@ struct End {
     address: &'static str,
     /// The address of its NAT.
     nat: Option<&'static str>,
+    /// Its features, apart from those that follow from the mode.
+    features: Features,
 }
 
-const HOME: End = End { mode: EncryptionMode::Auto, address: "192.168.1.2", nat: Some("203.0.113.9") };
-const PRIVATE: End = End { mode: EncryptionMode::Auto, address: "172.30.0.1", nat: None };
-const PUBLIC: End = End { mode: EncryptionMode::Auto, address: "198.51.100.2", nat: None };
+const HOME: End = End { address: "192.168.1.2", nat: Some("203.0.113.9"), ..PRIVATE };
+const PRIVATE: End = End { mode: EncryptionMode::Auto, address: "172.30.0.1", nat: None, features: TODAY };
+const PUBLIC: End = End { address: "198.51.100.2", ..PRIVATE };
 
 impl End {
     fn policy(self) -> EncryptionPolicy {
@@ -34,9 +37,9 @@ impl End {
     /// Returns what this end knows of the other by gossip.
     fn view_of(self, other: Self) -> PeerInfo {
         let features = match other.mode {
-            EncryptionMode::Never => ALL,
-            EncryptionMode::Auto => AUTO,
-            EncryptionMode::Always => ALL.with(Features::ENCRYPT),
+            EncryptionMode::Never => other.features,
+            EncryptionMode::Auto => other.features.with(Features::AUTO_ENCRYPT),
+            EncryptionMode::Always => other.features.with(Features::ENCRYPT),
         };
         let obstacle = self.nat.or(other.nat).map(|_| Obstacle::Nat);
         PeerInfo { features, underlay: Some(other.seen_address()), obstacle, ..peer_info(PEER) }
@@ -45,7 +48,8 @@ impl End {
     /// Starts this end, which has links with third nodes and knows only one peer.
     fn start(self, peer: PeerInfo, saved_paths: Vec<SavedPath>) -> Simulation {
         let mut sim = Simulation::new(EncryptionPolicy::default(), Vec::new());
-        sim.overlay = Overlay::new(Config { own_features: ALL, encryption: self.policy(), saved_paths }, 1);
+        sim.overlay =
+            Overlay::new(Config { own_features: self.features, encryption: self.policy(), saved_paths }, 1);
         sim.history.clear();
         sim.add_peer(peer, PEER);
         sim.overlay.handle_link_sources([self.address.parse().unwrap()].into(), sim.now);
@@ -68,9 +72,10 @@ fn has_used_vxlan(sim: &Simulation) -> bool {
 
 fn any_end(addresses: [&'static str; 5]) -> impl Strategy<Value = End> {
     let modes = prop::sample::select(&[EncryptionMode::Never, EncryptionMode::Auto, EncryptionMode::Always]);
-    (modes, 0..addresses.len()).prop_map(move |(mode, at)| match at {
-        0 => End { mode, address: "192.168.1.2", nat: Some(addresses[0]) },
-        _ => End { mode, address: addresses[at], nat: None },
+    let releases = prop::sample::select(&[TODAY, ALL]);
+    (modes, releases, 0..addresses.len()).prop_map(move |(mode, features, at)| match at {
+        0 => End { mode, address: "192.168.1.2", nat: Some(addresses[0]), features },
+        _ => End { mode, address: addresses[at], nat: None, features },
     })
 }
 
@@ -81,8 +86,9 @@ proptest! {
         other in any_end(["203.0.113.2", "10.0.0.2", "100.64.0.2", "198.51.100.2", "198.18.0.2"]),
         is_linked in any::<bool>(),
     ) {
-        let is_required = one.policy().requires_encryption(other.seen_address())
-            || other.policy().requires_encryption(one.seen_address());
+        let common = one.features.common(other.features);
+        let is_required = one.policy().requires_encryption(other.seen_address(), common)
+            || other.policy().requires_encryption(one.seen_address(), common);
         let mut sims = [(one, other), (other, one)]
             .map(|(own, peer)| own.start(PeerInfo { is_linked, ..own.view_of(peer) }, Vec::new()));
         sims.iter_mut().for_each(|sim| sim.run(secs(5)));
@@ -135,7 +141,7 @@ fn saved_fastdp_across_the_internet_is_never_resumed() {
 #[test]
 fn refusal_outlasts_a_restart_and_a_stopped_peer() {
     // The peer has a narrower subnet, which this end cannot predict.
-    let peer = PUBLIC.view_of(End { address: "198.51.100.3", ..PUBLIC });
+    let peer = PUBLIC.view_of(End { address: "198.51.100.3", features: ALL, ..PUBLIC });
     let mut sim = PUBLIC.start(peer.clone(), Vec::new());
     sim.overlay.handle_terms(PEER, EncryptionTerms { allows_plaintext: false }, sim.now);
     sim.open(SLEEVE);
@@ -153,8 +159,24 @@ fn refusal_outlasts_a_restart_and_a_stopped_peer() {
 }
 
 #[test]
+fn public_subnet_is_encrypted_once_both_ends_are_upgraded() {
+    let released = End { address: "198.51.100.3", features: ALL, ..PUBLIC };
+    let mut sim = PUBLIC.start(PUBLIC.view_of(released), Vec::new());
+    sim.overlay.handle_terms(PEER, EncryptionTerms { allows_plaintext: true }, sim.now);
+    assert!(sim.path() == Some(FASTDP) && !sim.table().vxlan_from.is_empty());
+
+    // No link brings new terms.
+    sim.add_peer(PUBLIC.view_of(End { features: TODAY, ..released }), PEER);
+    assert_eq!(cause(&sim), Some(EncryptionCause::PublicAddress));
+    assert!(sim.path() != Some(FASTDP) && sim.table().vxlan_from.is_empty());
+
+    sim.add_peer(PUBLIC.view_of(released), PEER);
+    assert!(cause(&sim).is_none() && !sim.table().vxlan_from.is_empty());
+}
+
+#[test]
 fn path_follows_the_subnets_of_the_node() {
-    let neighbour = End { mode: EncryptionMode::Never, address: "198.51.100.3", nat: None };
+    let neighbour = End { mode: EncryptionMode::Never, address: "198.51.100.3", nat: None, features: ALL };
     let mut sim = PUBLIC.start(PUBLIC.view_of(neighbour), Vec::new());
     assert_eq!(sim.path(), Some(FASTDP));
 
