@@ -236,8 +236,8 @@ fn bridge_of_another_program_still_passes_frames_through_netfilter(family: Famil
     });
 }
 
-in_both_families!(pods_reach_only_published_ports_on_bridges_of_docker);
-fn pods_reach_only_published_ports_on_bridges_of_docker(family: Family) {
+in_both_families!(pods_reach_only_published_ports_on_bridges_of_runtimes);
+fn pods_reach_only_published_ports_on_bridges_of_runtimes(family: Family) {
     family.run_in_lab(|lab| {
         let pair = Pair::from_hosts(lab.mesh_with(&["a", "b"], |options| options.flag(PASSWORD))?)?;
         let host = &pair.hosts[0];
@@ -257,7 +257,14 @@ fn pods_reach_only_published_ports_on_bridges_of_docker(family: Family) {
         eventually("the bridge is closed", || direct.ensure_dropped())?;
         let refused = || Ok(host.status(&[])?["node"]["refused"].to_string());
         until("the status names the refusal", refused, |shown| shown.contains("unpublished_port"))?;
-        Probe::tcp(&node, container.service).reply().map(drop)
+        Probe::tcp(&node, container.service).reply()?;
+
+        // podman leaves the names of its ports to the kernel.
+        node.ip_batch("link set veth12ab34c down\nlink set veth12ab34c name lan1\nlink set lan1 up\n")?;
+        wait_reply("the bridge is open again", &direct)?;
+        node.ip_batch("link set lan1 down\nlink set lan1 name veth0\nlink set veth0 up\n")?;
+        wait_reply("the published port answers", &Probe::tcp(pair.one.ns(), published))?;
+        eventually("the bridge of podman is closed", || direct.ensure_dropped())
     });
 }
 

@@ -11,8 +11,11 @@ pub(super) fn find(devices: &BTreeMap<String, ObservedDevice>) -> BTreeSet<Strin
     let mut found = BTreeSet::new();
     for (name, bridge) in devices.iter().filter(|(_, device)| matches!(device.shape, Shape::Bridge { .. })) {
         let ports = || devices.iter().filter(|(_, device)| device.master == Some(bridge.index));
-        // Docker lets the operator name a bridge, but not its ports.
-        let is_of_runtime = is_default_name(name) || ports().any(|(port, _)| is_docker_port(port));
+        // The operator can name a bridge, but the runtime names its ports. Names like those of podman also occur in
+        // hand-made networks, so all ports must match.
+        let is_of_docker = ports().any(|(port, _)| is_docker_port(port));
+        let is_of_podman = ports().next().is_some() && ports().all(|(name, port)| is_podman_port(name, port));
+        let is_of_runtime = is_default_name(name) || is_of_docker || is_of_podman;
         if is_of_runtime && ports().all(|(_, port)| port.kind == "veth") {
             found.insert(name.clone());
         }
@@ -34,6 +37,12 @@ fn is_docker_port(name: &str) -> bool {
     has_hex_suffix(name, "veth", 7)
 }
 
+/// netavark leaves the name to the kernel, which takes the lowest free number.
+fn is_podman_port(name: &str, port: &ObservedDevice) -> bool {
+    let is_number = |text: &str| text.parse::<u16>().is_ok_and(|number| number.to_string() == text);
+    port.crosses_namespaces && name.strip_prefix("veth").is_some_and(is_number)
+}
+
 fn has_hex_suffix(name: &str, prefix: &str, digits: usize) -> bool {
     name.strip_prefix(prefix)
         .is_some_and(|rest| rest.len() == digits && rest.bytes().all(|byte| byte.is_ascii_hexdigit()))
@@ -42,6 +51,9 @@ fn has_hex_suffix(name: &str, prefix: &str, digits: usize) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// A port whose other end is on the node too, for example in the bridge of its uplink.
+    const LOCAL_VETH: &str = "veth9";
 
     fn is_closed(bridge: &str, ports: &[&str]) -> bool {
         let shape = Shape::Bridge { plain: true, filters_vlans: false };
@@ -53,7 +65,12 @@ mod tests {
             let kind = if name.starts_with("veth") { "veth" } else { "" }.to_owned();
             devices.insert(
                 name.to_owned(),
-                ObservedDevice { kind, master: Some(1), ..ObservedDevice::default() },
+                ObservedDevice {
+                    kind,
+                    master: Some(1),
+                    crosses_namespaces: name != LOCAL_VETH,
+                    ..ObservedDevice::default()
+                },
             );
         }
         find(&devices).contains(bridge)
@@ -65,6 +82,7 @@ mod tests {
             assert!(is_closed(name, &[]) && is_closed(name, &["veth0"]), "{name}");
         }
         assert!(is_closed("shop", &["veth12ab34c"]));
+        assert!(is_closed("shop", &["veth0", "veth12"]));
     }
 
     #[test]
@@ -72,6 +90,9 @@ mod tests {
         assert!(!is_closed("docker0", &["veth12ab34c", "eth0"]));
         assert!(!is_closed("br-lan", &[]));
         assert!(!is_closed("cni0", &["veth12ab34cd"]));
+        assert!(!is_closed("cni0", &["veth00012345"]));
+        assert!(!is_closed("br-lan", &["veth0", "veth-uplink"]));
+        assert!(!is_closed("br-lan", &["veth0", LOCAL_VETH]));
         assert!(!is_closed("weave", &["vethwepl1234567"]));
     }
 }

@@ -29,6 +29,8 @@ pub struct ObservedDevice {
     pub up: bool,
     /// The index of the bridge, if the device is a port.
     pub master: Option<u32>,
+    /// Whether its other end, or its parent, is in another network namespace.
+    pub crosses_namespaces: bool,
     /// Settings that depend on the kind.
     pub shape: Shape,
     /// The device's flags as a port of a bridge.
@@ -133,6 +135,7 @@ fn parse_device(message: &LinkMessage) -> Option<(String, ObservedDevice)> {
             LinkAttribute::Mtu(mtu) => device.mtu = *mtu,
             LinkAttribute::Group(group) => device.group = *group,
             LinkAttribute::Controller(index) => device.master = Some(*index),
+            LinkAttribute::LinkNetNsId(_) => device.crosses_namespaces = true,
             LinkAttribute::LinkInfo(list) => {
                 for info in list {
                     add_device_info(&mut device, info);
