@@ -87,7 +87,7 @@ pub(crate) fn route_of(
     }))
 }
 
-fn is_in_overlay(status: &Status, address: IpAddr) -> bool {
+pub(crate) fn is_in_overlay(status: &Status, address: IpAddr) -> bool {
     status.ipam.as_ref().is_some_and(|ipam| ipam.range.contains(status.node.to_ipv4(address)))
 }
 

@@ -190,6 +190,12 @@ pub enum Query {
     },
     /// Requests a number that identifies the mesh secrets in use, and their order.
     Secrets {},
+    /// Requests whether the peer routes an address to a bridge of Docker or podman that is closed to its pods.
+    /// The answer is `true` or `false`.
+    ClosedBridge {
+        /// The destination of a pod's connection.
+        address: IpAddr,
+    },
     /// Wraps another query with the asker's signature. The answer is encrypted for the asker.
     Signed(SignedQuery),
     /// A query of a later version.
@@ -223,6 +229,7 @@ impl Query {
             Self::Clock {}
             | Self::Version {}
             | Self::Secrets {}
+            | Self::ClosedBridge { .. }
             | Self::Probe { .. }
             | Self::Send(_)
             | Self::Handover { .. } => KIB,

@@ -1,12 +1,17 @@
-//! Explains connections to a node's own programs, which the node can refuse whatever the policies say.
+//! Explains connections to a node's own programs and to its bridges of Docker and podman, which the node can refuse
+//! whatever the policies say.
+
+use std::collections::BTreeSet;
 
 use weave_proto::PeerName;
 use weave_proto::local::control::{PeerAnswer, PeerQuery};
 use weave_proto::local::status::{NodeStatus, Status};
-use weave_status::answers::health::{NODE_TIMEOUT, QUERY};
+use weave_proto::peer::Query;
+use weave_status::answers::health::{MAX_PARALLEL, NODE_TIMEOUT, QUERY};
 
 use crate::error::CommandResult;
-use crate::resolver::Resolver;
+use crate::resolver::{Candidate, Resolver};
+use crate::route_lookup::is_in_overlay;
 use crate::terminal::Terminal;
 
 /// Returns the node that a text stands for, by its name or its address in the overlay. A container's name takes precedence.
@@ -20,6 +25,14 @@ pub(super) fn named_node(resolver: &Resolver<'_>, text: &str) -> CommandResult<O
     Ok(resolver.search_mesh(text)?.is_empty().then_some(node))
 }
 
+/// Returns the containers that a name, or an address of either family, stands for.
+fn containers(resolver: &Resolver<'_>, text: &str) -> CommandResult<Vec<Candidate>> {
+    let text = text
+        .parse()
+        .map_or_else(|_| text.to_owned(), |address| resolver.status.node.to_ipv4(address).to_string());
+    Ok(resolver.search_mesh(&text)?)
+}
+
 /// Returns why the node `to` refuses the containers `from`. `None` if it admits one of them, or if the ends are of other kinds.
 pub(super) fn refusal(
     resolver: &Resolver<'_>,
@@ -31,10 +44,7 @@ pub(super) fn refusal(
     if named_node(resolver, from)?.is_some() {
         return Ok(None);
     }
-    let from = from
-        .parse()
-        .map_or_else(|_| from.to_owned(), |address| resolver.status.node.to_ipv4(address).to_string());
-    let containers = resolver.search_mesh(&from)?;
+    let containers = containers(resolver, from)?;
     if containers.is_empty() {
         return Ok(None);
     }
@@ -53,6 +63,37 @@ pub(super) fn refusal(
         return Ok(None);
     };
     Ok(Some(format!("denied, {reason} until `weave expose` is run there. Its published ports are open")))
+}
+
+/// Returns why the containers `from` cannot reach the address `to`, if it is on a closed bridge of each of their nodes.
+pub(super) fn bridge_refusal(
+    resolver: &Resolver<'_>,
+    from: &str,
+    to: &str,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult<Option<String>> {
+    let Some(address) = to.parse().ok().filter(|&address| !is_in_overlay(resolver.status, address)) else {
+        return Ok(None);
+    };
+    let nodes: BTreeSet<_> = containers(resolver, from)?.iter().map(|container| container.peer).collect();
+    let query = PeerQuery {
+        peers: nodes.iter().copied().collect(),
+        query: Query::ClosedBridge { address },
+        timeout: NODE_TIMEOUT,
+        parallel: MAX_PARALLEL,
+    };
+    let (mut closed, mut is_unknown) = (0, false);
+    resolver.agent.ask(query, |PeerAnswer { result, .. }| match result {
+        Ok(is_closed) => closed += usize::from(is_closed == true),
+        Err(_) => is_unknown = true,
+    })?;
+    if is_unknown {
+        terminal.print_notes([format!(
+            "this answer holds only if {address} is not on a bridge of Docker or podman. The source's agent does not say"
+        )]);
+    }
+    let reason = "denied, the destination is on a bridge of Docker or podman. Connect to a port that it publishes, or attach it to weave";
+    Ok((closed > 0 && closed == nodes.len()).then(|| reason.to_owned()))
 }
 
 /// Returns the part of a node's status that says whom it admits. `None` if its agent does not respond.

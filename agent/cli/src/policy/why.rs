@@ -4,6 +4,7 @@ use std::net::IpAddr;
 
 use weave_policy::{Connection, Decision, Direction, DomainName, Endpoint, Protocol};
 use weave_proto::local::directory::DnsRequest;
+use weave_proto::routes::Destination as RouteDestination;
 use weave_settings::values::{PortArg, plain_name};
 use weave_status::answers::policies::PolicyObjects;
 use weave_status::peers::is_node_address;
@@ -37,6 +38,12 @@ pub(crate) fn why(agent: &AgentClient, args: &WhyArgs, terminal: &mut Terminal<'
     }
 
     let route = inquiry.route()?;
+    // The route to a network takes precedence over a bridge with the same addresses.
+    if route.as_ref().is_none_or(|taken| taken.state.route.to == RouteDestination::Default)
+        && let Some(reason) = exposure::bridge_refusal(&resolver, &inquiry.from, &inquiry.to, terminal)?
+    {
+        return inquiry.print_entry_decision(EntryDecision::Closed(reason), terminal);
+    }
     let PolicyObjects { mut cluster, resolved, .. } = inquiry.request_objects()?;
     if cluster.allows_everything() {
         // The agent knows no pods then, so it cannot look up the names.
@@ -116,7 +123,7 @@ enum EntryKind {
     Forwarded,
 }
 
-/// How the node of `--via`, or one that is the destination, decides on a connection whatever the policies say, with the reason.
+/// How the node of `--via`, or that of either end, decides on a connection whatever the policies say, with the reason.
 enum EntryDecision {
     Closed(String),
     BypassesPolicies(String),

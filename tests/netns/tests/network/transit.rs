@@ -239,7 +239,7 @@ fn bridge_of_another_program_still_passes_frames_through_netfilter(family: Famil
 in_both_families!(pods_reach_only_published_ports_on_bridges_of_runtimes);
 fn pods_reach_only_published_ports_on_bridges_of_runtimes(family: Family) {
     family.run_in_lab(|lab| {
-        let pair = Pair::from_hosts(lab.mesh_with(&["a", "b"], |options| options.flag(PASSWORD))?)?;
+        let pair = Pair::from_hosts(lab.locked_mesh(["a", "b"], &[])?.to_vec())?;
         let host = &pair.hosts[0];
         let (node, container) = (host.ns()?, Neighbour::new(host, family, 1)?);
         let address = if family == Family::Ipv4 { "192.168.1.1/24" } else { "fd00:1::1/64 nodad" };
@@ -250,6 +250,9 @@ fn pods_reach_only_published_ports_on_bridges_of_runtimes(family: Family) {
         container.ns.ip("neighbour flush all")?;
         let direct = Probe::tcp(pair.one.ns(), container.service);
         wait_reply("the pod reaches a bridge of another program", &direct)?;
+        let (from, to) = (pair.one.ip().to_string(), container.service.to_string());
+        let why = ["policy", "why", &from, &to];
+        host.weave(&why)?;
 
         node.ip_batch("link set lan1 down\nlink set lan1 name veth12ab34c\nlink set veth12ab34c up\n")?;
         let published = publish(&node, (container.router, 8080).into(), container.service)?;
@@ -264,7 +267,11 @@ fn pods_reach_only_published_ports_on_bridges_of_runtimes(family: Family) {
         wait_reply("the bridge is open again", &direct)?;
         node.ip_batch("link set lan1 down\nlink set lan1 name veth0\nlink set veth0 up\n")?;
         wait_reply("the published port answers", &Probe::tcp(pair.one.ns(), published))?;
-        eventually("the bridge of podman is closed", || direct.ensure_dropped())
+        eventually("the bridge of podman is closed", || direct.ensure_dropped())?;
+        pair.hosts
+            .iter()
+            .try_for_each(|asked| asked.ensure_fails(&why, "on a bridge of Docker or podman"))?;
+        host.weave(&["policy", "why", &from, &container.router.to_string(), "8080"]).map(drop)
     });
 }
 

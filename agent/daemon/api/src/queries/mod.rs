@@ -210,6 +210,7 @@ impl Responder {
                 to_json(&self.flow_log.hand_over(address, until_ms).await?)
             }
             Query::Secrets {} => to_json(&self.trust.list_fingerprint()),
+            Query::ClosedBridge { address } => to_json(&is_on_closed_bridge(address).await?),
             Query::Unknown => Err(Failure::new(
                 FailureCode::Unsupported,
                 format!(
@@ -219,6 +220,13 @@ impl Responder {
             )),
         }
     }
+}
+
+async fn is_on_closed_bridge(address: IpAddr) -> Result<bool, Failure> {
+    // The lookup waits for the kernel's lock, which another program may hold for long.
+    let lookup = tokio::task::spawn_blocking(move || weave_node::net::is_on_closed_bridge(address));
+    let result = lookup.await.map_err(|error| Failure::new(FailureCode::Internal, error.to_string()))?;
+    result.map_err(|error| Failure::new(FailureCode::Internal, error.to_string()))
 }
 
 fn parse(text: &str) -> Result<Query, Failure> {

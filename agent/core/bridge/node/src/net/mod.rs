@@ -90,6 +90,7 @@ pub use link_messages::no_ipv6_addresses;
 pub use messages::{tunnel, vxlan};
 pub use node::{NodeNetwork, NodeSettings};
 pub use pods::Pods;
+pub use runtime_bridges::is_on_closed_bridge;
 pub use vxlan_usage::VxlanUsage;
 pub use watch::UnderlayWatch;
 pub use watch::{FirewallWatch, GroupWatch};

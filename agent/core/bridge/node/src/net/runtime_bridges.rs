@@ -3,8 +3,31 @@
 //! A host's uplink can be a bridge too, and can have any name. So a bridge counts only while all its ports are veth devices.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
-use super::observe::{ObservedDevice, Shape};
+use rustix::io::Errno;
+use weave_kernel::{KernelError, Netlink, errno};
+
+use super::observe::{self, ObservedDevice, Shape};
+
+/// Returns whether the node routes an address to one of these bridges.
+///
+/// # Errors
+/// Returns an error if the kernel's state cannot be read.
+pub fn is_on_closed_bridge(address: IpAddr) -> Result<bool, KernelError> {
+    // The kernel's answers without a route, and for those of the types unreachable, prohibit and blackhole.
+    const NO_ROUTE: [Errno; 4] = [Errno::NETUNREACH, Errno::HOSTUNREACH, Errno::ACCESS, Errno::INVAL];
+    let rtnetlink = Netlink::open_route()?;
+    let output = match rtnetlink.output_index(None, address) {
+        Ok(output) => output,
+        Err(error) if errno(&error).is_some_and(|code| NO_ROUTE.contains(&code)) => return Ok(false),
+        Err(error) => {
+            return Err(KernelError::Step { step: format!("look up the route to {address}"), error });
+        }
+    };
+    let devices = observe::devices(&rtnetlink)?;
+    Ok(find(&devices).iter().filter_map(|name| devices.get(name)).any(|bridge| Some(bridge.index) == output))
+}
 
 /// Returns the names of the bridges that lead only to containers of Docker or podman.
 pub(super) fn find(devices: &BTreeMap<String, ObservedDevice>) -> BTreeSet<String> {
