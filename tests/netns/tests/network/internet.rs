@@ -131,6 +131,35 @@ fn public_subnet_is_encrypted_unless_both_nodes_trust_it() {
 
 #[test]
 #[ignore = "needs root: make test"]
+fn public_ipv6_lan_keeps_vxlan_while_it_is_one_subnet() {
+    const ADDRESSES: [&str; 2] = ["2001:db8::1", "2001:db8:0:300::1"];
+    run_in_lab(|lab| {
+        let hosts = public_lan(lab)?;
+        for (host, address) in hosts.iter().zip(ADDRESSES) {
+            host.ns()?
+                .ip_batch(&format!("addr flush dev {UPLINK}\naddr add {address}/48 dev {UPLINK} nodad\n"))?;
+        }
+        for (host, peer) in hosts.iter().rev().zip(ADDRESSES) {
+            host.launch(&AgentOptions {
+                peers: vec![format!("[{peer}]:6783")],
+                ..AgentOptions::founder(2, &[])
+            })?;
+        }
+        let pair = Pair::from_hosts(hosts)?;
+        pair.wait_methods(["fastdp"; 2])?;
+
+        let own = ADDRESSES[0];
+        pair.hosts[0].ns()?.ip_batch(&format!(
+            "addr del {own}/48 dev {UPLINK}\naddr add {own}/64 dev {UPLINK} nodad\nroute add ::/0 dev {UPLINK}\n"
+        ))?;
+        pair.wait_methods(["sleeve"; 2])?;
+        pair.wait_reachable("the pods reach each other by sleeve")?;
+        pair.transfer(1 << 20)
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
 fn node_without_tun_device_reaches_only_its_lan_and_trusted_subnets() {
     run_in_lab(|lab| {
         let (a, near, far) = (lab.host("a")?, lab.host("near")?, public_node(lab, "far")?);
