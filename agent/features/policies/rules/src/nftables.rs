@@ -42,6 +42,7 @@ mod domains;
 mod elements;
 mod multicast;
 mod multicast_blocks;
+mod ports;
 
 pub use changes::{difference, drop_all_ipv6, drop_all_multicast, replacement};
 pub use domains::{DNS_PORT, HEARTBEAT_ADDRESS, HEARTBEAT_LIFETIME, add_openings, queue_probe};

@@ -13,7 +13,7 @@ use weave_proto::{Ipv6Range, Names};
 
 use super::chains::{base_chains, ipv6_prefix};
 use super::compiled::{has_twin, kernel_chain, kernel_sets};
-use super::elements::SetEncoder;
+use super::elements::{SetEncoder, protocols};
 use super::{
     TABLE, all_elements, domains, families, fixed_elements, multicast, new_table, set_id, set_name, table,
     table_families,
@@ -97,14 +97,16 @@ pub fn difference(old: &Ruleset, new: &Ruleset) -> Option<Vec<Vec<u8>>> {
     Some(batch.finish())
 }
 
-/// Returns whether the pod CIDRs or multicast change, or the type of a set's key. The kernel cannot change
-/// that type.
+/// Returns whether the pod CIDRs or multicast change, the type of a set's key, or the protocols of its ports. The kernel
+/// cannot change that type, and each protocol has its own rules.
 fn needs_replacement(old: &Ruleset, new: &Ruleset) -> bool {
     if old.pod_cidr != new.pod_cidr || old.ipv6 != new.ipv6 || old.multicast_range != new.multicast_range {
         return true;
     }
     new.sets.iter().any(|(name, set)| {
-        old.sets.get(name).is_some_and(|old_set| discriminant(old_set) != discriminant(set))
+        old.sets.get(name).is_some_and(|old_set| {
+            discriminant(old_set) != discriminant(set) || protocols(old_set) != protocols(set)
+        })
     })
 }
 
@@ -173,11 +175,12 @@ impl TableChange<'_> {
                 batch.add_elements(id, &encoder.encode_twin(&added, new_ipv6.difference(old_ipv6)));
             }
 
-            let id = set_id(table_family, name);
-            if let Some(removed) = &removed {
-                batch.remove_elements(id, &encoder.encode(removed));
+            for (name, elements) in removed.iter().flat_map(|removed| encoder.encode(name, removed)) {
+                batch.remove_elements(set_id(table_family, &name), &elements);
             }
-            batch.add_elements(id, &encoder.encode(&added));
+            for (name, elements) in encoder.encode(name, &added) {
+                batch.add_elements(set_id(table_family, &name), &elements);
+            }
         }
     }
 

@@ -2,14 +2,18 @@
 //!
 //! A kernel set has addresses of only one family. So with IPv6, each set of addresses gets a second one, its
 //! *twin*.
+//!
+//! No set with ranges has the protocol in its key. nft 1.0.6 adds a byte swap to such a lookup, which newer kernels refuse, so
+//! it could not load a saved ruleset. A set of ports therefore becomes one set and one rule per protocol.
 
 use weave_nftables::{Chain, Element, Field, IpFamily, KeyField, Rule, Set, TableFamily, Verdict};
 
-use super::elements::SetEncoder;
+use super::elements::{SetEncoder, port_set_name, protocols};
+use super::ports::on_ports;
 use super::{ITSELF, PORT, deny_chain, families, multicast, set_name};
 use crate::{ChainRule, ChainVerdict, Condition, Direction, Elements, Ruleset};
 
-/// Returns the name and the elements of a compiled set, and then those of its twin if it has one.
+/// Returns the names and elements of the kernel's sets for a compiled one.
 pub(super) fn compiled_elements(
     ruleset: &Ruleset,
     table_family: TableFamily,
@@ -17,7 +21,7 @@ pub(super) fn compiled_elements(
     set: &Elements,
 ) -> Vec<(String, Vec<Element>)> {
     let encoder = SetEncoder { ruleset, table_family };
-    let mut sets = vec![(name.to_owned(), encoder.encode(set))];
+    let mut sets = encoder.encode(name, set);
     if has_twin(ruleset, set) {
         sets.push((set_name(name, IpFamily::V6), encoder.encode_twin(set, ruleset.ipv6_ranges(name))));
     }
@@ -25,34 +29,31 @@ pub(super) fn compiled_elements(
 }
 
 pub(super) const fn has_twin(ruleset: &Ruleset, set: &Elements) -> bool {
-    ruleset.ipv6.is_some() && has_addresses(set)
+    ruleset.ipv6.is_some() && !matches!(set, Elements::Ports(_))
 }
 
-const fn has_addresses(set: &Elements) -> bool {
-    !matches!(set, Elements::Ports(_))
-}
-
-/// Returns the kernel's sets for a compiled one: one per family, or only one if it has no addresses.
+/// Returns the kernel's sets for a compiled one: one per family, or one per protocol if it has only ports.
 pub(super) fn kernel_sets(name: &str, set: &Elements, families: &[IpFamily]) -> Vec<Set> {
-    if has_addresses(set) {
-        families.iter().map(|&family| kernel_set(name, set, family)).collect()
-    } else {
-        // Both families share the set. `V4` gives it the name without a suffix.
-        vec![kernel_set(name, set, IpFamily::V4)]
-    }
-}
-
-fn kernel_set(name: &str, set: &Elements, family: IpFamily) -> Set {
-    let address = KeyField::address(family);
-    let key = match set {
-        Elements::Addresses(_) => vec![address],
-        Elements::Ports(_) => vec![KeyField::Protocol, KeyField::Port],
-        Elements::PodPorts(_) | Elements::Blocks(_) => vec![address, KeyField::Protocol, KeyField::Port],
+    use KeyField::{Port, Protocol};
+    let per_family = |key: fn(KeyField) -> Vec<KeyField>| -> Vec<Set> {
+        let of_family = |&family| Set::new(set_name(name, family), key(KeyField::address(family)));
+        families.iter().map(of_family).collect()
+    };
+    // The kernel stores ranges in another way if a key has only one field. So these keys have a further port, which may have
+    // any value.
+    let sets = match set {
+        Elements::Addresses(_) => per_family(|address| vec![address]),
+        Elements::Ports(_) => {
+            let names = protocols(set).into_iter().map(|protocol| port_set_name(name, protocol));
+            names.map(|name| Set::new(name, vec![Port, Port])).collect()
+        }
+        Elements::PodPorts(_) => per_family(|address| vec![address, Protocol, Port]),
+        Elements::Blocks(_) => per_family(|address| vec![address, Port]),
         // A pod's address, and one that it has resolved.
-        Elements::Domains(_) => vec![address, address],
+        Elements::Domains(_) => per_family(|address| vec![address, address]),
     };
     let has_ranges = matches!(set, Elements::Ports(_) | Elements::Blocks(_));
-    Set { has_ranges, ..Set::new(set_name(name, family), key) }
+    sets.into_iter().map(|set| Set { has_ranges, ..set }).collect()
 }
 
 /// Returns the kernel's chain for a compiled one.
@@ -68,7 +69,7 @@ pub(super) fn kernel_chain(
         if table_family == TableFamily::Bridge && rule.conditions.contains(&Condition::Published) {
             continue;
         }
-        rules.extend(kernel_rules(rule, chain.direction, families(ruleset)));
+        rules.extend(kernel_rules(rule, chain.direction, ruleset));
         if table_family == TableFamily::Bridge && chain.direction == Direction::Egress {
             rules.extend(multicast::rules_for_groups(rule, ruleset));
         }
@@ -76,52 +77,47 @@ pub(super) fn kernel_chain(
     Chain { name: name.to_owned().into(), hook: None, rules }
 }
 
-/// Returns the kernel's rules for a compiled one: one per family, or only one if it compares no addresses.
-fn kernel_rules(compiled: &ChainRule, direction: Direction, families: &[IpFamily]) -> Vec<Rule> {
+/// Returns the kernel's rules for a compiled one: one per protocol of its ports, and per family if it compares addresses.
+fn kernel_rules(compiled: &ChainRule, direction: Direction, ruleset: &Ruleset) -> Vec<Rule> {
     let verdict = match &compiled.verdict {
         // An accept would skip the policies of the connection's other end.
         ChainVerdict::Allow => Verdict::Return,
         ChainVerdict::Deny => Verdict::Goto(deny_chain(direction).to_owned()),
         ChainVerdict::Goto(chain) => Verdict::Goto(chain.clone()),
     };
-    if let Some(rule) = matching_only_ports(&compiled.conditions) {
-        return vec![rule.verdict(verdict)];
+    let conditions = &compiled.conditions;
+    let mut rules = on_ports(&Rule::new(), conditions, ruleset);
+    if !conditions.iter().all(|condition| matches!(condition, Condition::Port(_))) {
+        let of_family = |&family| {
+            rules.iter().map(move |rule| on_addresses(rule.clone(), conditions, direction, family, ruleset))
+        };
+        rules = families(ruleset).iter().flat_map(of_family).collect();
     }
-
-    let mut rules = Vec::new();
-    for &family in families {
-        rules.push(matching(&compiled.conditions, direction, family).verdict(verdict.clone()));
-    }
-    rules
+    rules.into_iter().map(|rule| rule.verdict(verdict.clone())).collect()
 }
 
-/// Like [`matching`], but for both families at once. `None` if a condition compares an address.
-fn matching_only_ports(conditions: &[Condition]) -> Option<Rule> {
-    let mut rule = Rule::new();
-    for condition in conditions {
-        let Condition::Port(set) = condition else { return None };
-        rule = rule.within([Field::PROTOCOL, PORT], set);
-    }
-    Some(rule)
-}
-
-/// Returns a rule without a verdict that matches the packets which meet all conditions.
-fn matching(conditions: &[Condition], direction: Direction, family: IpFamily) -> Rule {
+/// Adds all conditions to a rule that [`on_ports`] does not.
+fn on_addresses(
+    mut rule: Rule,
+    conditions: &[Condition],
+    direction: Direction,
+    family: IpFamily,
+    ruleset: &Ruleset,
+) -> Rule {
     let peer = match direction {
         Direction::Egress => family.destination(),
         Direction::Ingress => family.source(),
     };
 
-    let mut rule = Rule::new();
     let mut checks_family = false;
     for condition in conditions {
         let (fields, set) = match condition {
-            Condition::Port(set) => {
-                rule = rule.within([Field::PROTOCOL, PORT], set);
-                continue;
-            }
+            Condition::Port(_) => continue,
             Condition::Peer(set) | Condition::OtherPeer(set) => (vec![peer.clone()], set.as_str()),
-            Condition::PeerAndPort(set) => (vec![peer.clone(), Field::PROTOCOL, PORT], set.as_str()),
+            Condition::PeerAndPort(set) => match ruleset.sets.get(set) {
+                Some(Elements::Blocks(_)) => (vec![peer.clone(), PORT], set.as_str()),
+                _ => (vec![peer.clone(), Field::PROTOCOL, PORT], set.as_str()),
+            },
             Condition::Domain(set) => (vec![family.source(), family.destination()], set.as_str()),
             Condition::Itself => (vec![family.source(), family.destination()], ITSELF),
             // That set has the address of each restricted pod twice.

@@ -69,11 +69,17 @@ pub(super) struct SetEncoder<'a> {
 }
 
 impl SetEncoder<'_> {
-    /// Returns the kernel's elements for `set`. Their addresses are IPv4.
-    pub(super) fn encode(&self, set: &Elements) -> Vec<Element> {
-        match set {
+    /// Returns the names and elements of the kernel's sets for `set`, except its twin.
+    pub(super) fn encode(&self, name: &str, set: &Elements) -> Vec<(String, Vec<Element>)> {
+        let elements = match set {
             Elements::Addresses(list) => list.iter().map(|&address| host(address.into())).collect(),
-            Elements::Ports(list) => list.iter().filter_map(ports).collect(),
+            Elements::Ports(list) => {
+                let of_protocol = |protocol| {
+                    let ranges = list.iter().filter(|range| range.protocol == protocol);
+                    (port_set_name(name, protocol), ranges.map(ports).collect())
+                };
+                return protocols(set).into_iter().map(of_protocol).collect();
+            }
             Elements::PodPorts(list) => {
                 list.iter().filter_map(|port| self.pod_port(port, IpFamily::V4)).collect()
             }
@@ -82,7 +88,8 @@ impl SetEncoder<'_> {
             }
             // The elements of such a set come from DNS answers: see `Ruleset::openings`.
             Elements::Domains(_) => Vec::new(),
-        }
+        };
+        vec![(name.to_owned(), elements)]
     }
 
     /// Returns the kernel's elements for the IPv6 twin of `set`. The addresses of pods follow from their IPv4
@@ -112,7 +119,7 @@ impl SetEncoder<'_> {
     /// Returns `None` if the pod has no address in this family, or the protocol has no ports.
     fn pod_port(&self, &PodPort { address, protocol, port }: &PodPort, family: IpFamily) -> Option<Element> {
         let pod = pod_key(address, family, self.ruleset.ipv6)?;
-        Some(Element::new([pod, port_key(protocol_number(protocol)?, port)].concat()))
+        Some(Element::new([pod, vec![protocol_number(protocol)?, 0, 0, 0], port_key(port)].concat()))
     }
 
     /// Returns an element for each part of a block that this table has.
@@ -138,15 +145,29 @@ fn host(address: IpAddr) -> Element {
     Element::new(octets(address))
 }
 
-fn ports(&PortRange { protocol, first, last }: &PortRange) -> Option<Element> {
-    let protocol = protocol_number(protocol)?;
-    Some(Element { end: port_key(protocol, last), ..Element::new(port_key(protocol, first)) })
+/// Returns the protocols that have ports in a set of [`Elements::Ports`]. Empty for other sets.
+pub(super) fn protocols(set: &Elements) -> Vec<Protocol> {
+    let Elements::Ports(ranges) = set else { return Vec::new() };
+    let all = PROTOCOLS.into_iter().map(|(protocol, _)| protocol);
+    all.filter(|&protocol| ranges.iter().any(|range| range.protocol == protocol)).collect()
 }
 
-/// Returns the element for a range of addresses, with all ports of all protocols.
+/// Returns the name of the kernel's set with the ports that a compiled set has for one protocol.
+pub(super) fn port_set_name(name: &str, protocol: Protocol) -> String {
+    format!("{name}_{}", protocol.to_string().to_lowercase())
+}
+
+/// Returns the element for a range of destination ports, with all source ports.
+fn ports(range: &PortRange) -> Element {
+    let key = [port_key(0), port_key(range.first)].concat();
+    let end = [port_key(u16::MAX), port_key(range.last)].concat();
+    Element { end, ..Element::new(key) }
+}
+
+/// Returns the element for a range of addresses, with all ports.
 fn address_range(first: IpAddr, last: IpAddr) -> Element {
-    let key = [octets(first), port_key(0, 0)].concat();
-    let end = [octets(last), port_key(u8::MAX, u16::MAX)].concat();
+    let key = [octets(first), port_key(0)].concat();
+    let end = [octets(last), port_key(u16::MAX)].concat();
     Element { end, ..Element::new(key) }
 }
 
@@ -155,9 +176,9 @@ fn protocol_number(protocol: Protocol) -> Option<u8> {
     PROTOCOLS.iter().find(|(known, _)| *known == protocol).map(|&(_, number)| number)
 }
 
-fn port_key(protocol: u8, port: u16) -> Vec<u8> {
+fn port_key(port: u16) -> Vec<u8> {
     let [high, low] = port.to_be_bytes();
-    vec![protocol, 0, 0, 0, high, low, 0, 0]
+    vec![high, low, 0, 0]
 }
 
 #[cfg(test)]
@@ -171,7 +192,7 @@ mod tests {
         let ruleset = Ruleset { multicast_range: "10.32.0.0/12".parse().ok(), ..Ruleset::default() };
         let encode = |table_family, [first, last]: [[u8; 4]; 2]| {
             let set = Elements::Blocks(Arc::new(BTreeSet::from([(first.into(), last.into())])));
-            SetEncoder { ruleset: &ruleset, table_family }.encode(&set)
+            SetEncoder { ruleset: &ruleset, table_family }.encode("blocks", &set).remove(0).1
         };
         let blocks = |ranges: &[[[u8; 4]; 2]]| -> Vec<Element> {
             ranges.iter().map(|&[first, last]| address_range(first.into(), last.into())).collect()

@@ -14,7 +14,8 @@ use weave_proto::{Ipv6Range, Names};
 
 use super::chains::{ipv6_prefix, jump_to_sender, list_and_drop, padded_name};
 use super::multicast_blocks::covers_groups;
-use super::{PORT, deny_chain, elements, families, new_table, set_name};
+use super::ports::on_ports;
+use super::{deny_chain, elements, families, new_table, set_name};
 use crate::{ChainRule, ChainVerdict, Condition, Direction, Elements, Ruleset};
 
 /// The map from a pod's port to its chain for ingress.
@@ -141,7 +142,8 @@ pub(super) fn rules_for_groups(rule: &ChainRule, ruleset: &Ruleset) -> Vec<Rule>
     }
 
     let matches = affected_groups(rule, ruleset).into_iter();
-    matches.map(|groups| on_ports_of(rule, groups).verdict(verdict.clone())).collect()
+    let matches = matches.flat_map(|groups| on_ports(&groups, &rule.conditions, ruleset));
+    matches.map(|packets| packets.verdict(verdict.clone())).collect()
 }
 
 /// Returns rules without a verdict that match the groups to which a Deny or Pass must apply. Selected pods
@@ -169,16 +171,6 @@ fn affected_groups(rule: &ChainRule, ruleset: &Ruleset) -> Vec<Rule> {
         rules.push(Rule::new().ipv6());
     }
     rules
-}
-
-/// Adds the conditions that a compiled rule has for ports to a kernel's rule.
-fn on_ports_of(compiled: &ChainRule, mut rule: Rule) -> Rule {
-    for condition in &compiled.conditions {
-        if let Condition::Port(set) = condition {
-            rule = rule.within([Field::PROTOCOL, PORT], set);
-        }
-    }
-    rule
 }
 
 /// Returns a table that drops all multicast, for the time until the policies are known.
@@ -251,14 +243,20 @@ mod tests {
 
     #[test]
     fn rule_that_denies_or_passes_pods_also_applies_to_groups() {
+        let ports = [crate::PortRange { protocol: crate::Protocol::Udp, first: 53, last: 53 }];
         let ruleset = Ruleset {
-            sets: [("pods".to_owned(), Elements::Addresses(std::sync::Arc::default()))].into(),
+            sets: [
+                ("pods".to_owned(), Elements::Addresses(std::sync::Arc::default())),
+                ("ports".to_owned(), Elements::Ports(std::sync::Arc::new(ports.into()))),
+            ]
+            .into(),
             ..Ruleset::default()
         };
         let conditions = vec![Condition::Peer("pods".to_owned()), Condition::Port("ports".to_owned())];
         let added =
             |verdict| rules_for_groups(&ChainRule { conditions: conditions.clone(), verdict }, &ruleset);
-        let on_ports = || Rule::new().within([Field::PROTOCOL, Field::DESTINATION_PORT], "ports");
+        let on_ports =
+            || Rule::new().udp().within([Field::SOURCE_PORT, Field::DESTINATION_PORT], "ports_udp");
 
         assert_eq!(added(ChainVerdict::Allow), []);
         assert_eq!(added(ChainVerdict::Deny), [on_ports().goto("deny_egress")]);
