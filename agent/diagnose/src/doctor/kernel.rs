@@ -147,11 +147,6 @@ fn optional_features() -> Vec<Feature> {
             Netlink::open(NETLINK_NETFILTER).and_then(|netfilter| conntrack::probe(&netfilter)),
         ),
         Feature::optional(
-            "nft_compat xt_comment",
-            "the agent cannot add rules to iptables, so the rules of Docker or ufw may drop packets of pods",
-            try_rule(TableFamily::Ipv4, Rule::new().iptables_accept(PROBE_NAME)),
-        ),
-        Feature::optional(
             "nft_limit",
             "`weave trace` cannot name the firewall rule that drops a packet",
             try_rule(TableFamily::Ipv4, Rule::new().trace(1)),

@@ -91,3 +91,27 @@ fn receive(reports: &Socket, observer: &mut Observer) -> io::Result<()> {
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use weave_node::net::lab::{Host, lab};
+
+    use super::*;
+
+    #[test]
+    #[ignore = "needs root: make test"]
+    fn saved_table_loads_and_ends_with_nft() {
+        let _lab = lab();
+        let (host, booting) = (Host::new(), Host::new());
+        for source in ["10.32.0.2:4000", "[fd77::2]:4000"] {
+            for content in [PacketContent::Ping, PacketContent::Tcp(80)] {
+                let table = Observer::new(source.parse().unwrap(), content).table();
+                let _owner = host.inside(|| install(&table)).unwrap();
+                let saved = host.run("nft list ruleset");
+                assert!(saved.contains("nftrace"), "{saved}");
+                booting.shell(&format!("nft -f - <<'end'\n{saved}\nend"));
+                assert_eq!(booting.run("nft list tables"), "");
+            }
+        }
+    }
+}

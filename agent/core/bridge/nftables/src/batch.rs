@@ -9,8 +9,8 @@ use crate::uapi::{
     NFNL_MSG_BATCH_BEGIN, NFNL_MSG_BATCH_END, NFNL_SUBSYS_NFTABLES, NFT_MSG_DELCHAIN, NFT_MSG_DELRULE,
     NFT_MSG_DELSET, NFT_MSG_DELSETELEM, NFT_MSG_DELTABLE, NFT_TABLE_F_OWNER, NFTA_CHAIN_NAME, NFTA_OBJ_DATA,
     NFTA_RULE_CHAIN, NFTA_RULE_HANDLE, NFTA_RULE_POSITION, NFTA_RULE_TABLE, NFTA_SET_ELEM_LIST_ELEMENTS,
-    NFTA_SET_ELEM_LIST_SET, NFTA_SET_ID, NFTA_SET_NAME, NFTA_TABLE_FLAGS, NLM_F_ACK, NLM_F_APPEND,
-    NLM_F_CREATE, NLM_F_REQUEST,
+    NFTA_SET_ELEM_LIST_SET, NFTA_SET_ID, NFTA_SET_NAME, NFTA_TABLE_FLAGS, NFTA_TABLE_HANDLE,
+    NFTA_TABLE_USERDATA, NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST,
 };
 
 const DELETE_TABLE: u16 = kind::SUBSYSTEM | NFT_MSG_DELTABLE;
@@ -65,9 +65,21 @@ impl Batch {
         self.delete_table(table_family, name);
     }
 
-    /// Deletes all rules of a table, and keeps its other objects. Creates the table if it does not exist.
+    /// Deletes a table that the kernel has listed. The transaction fails if it is gone, even if a new one has its name.
+    pub fn delete_listed_table(&mut self, table: &Object) {
+        let mut message = Message::new(DELETE_TABLE, NLM_F_REQUEST, table.table_family);
+        // The kernel refuses an empty attribute. Without the attribute, it would delete all tables.
+        message.bytes(NFTA_TABLE_HANDLE, table.value(NFTA_TABLE_HANDLE).unwrap_or_default());
+        self.0.push(message.finish());
+    }
+
+    /// Creates an empty table with this user data. An existing table stays as it is.
+    pub fn create_table(&mut self, table_family: TableFamily, name: &str, user_data: &[u8]) {
+        self.push(kind::TABLE, table_family, name, |message| message.bytes(NFTA_TABLE_USERDATA, user_data));
+    }
+
+    /// Deletes all rules of a table, and keeps its other objects. The transaction fails if the table does not exist.
     pub fn flush_table(&mut self, table_family: TableFamily, name: &str) {
-        self.push(kind::TABLE, table_family, name, |_| {});
         self.push(DELETE_RULE, table_family, name, |_| {});
     }
 

@@ -96,8 +96,6 @@ pub enum Expression {
     Count(String),
     /// Counts the packet in the rule itself, as iptables does.
     CountHere,
-    /// A comment of iptables, which is a match that always succeeds.
-    Comment(String),
     /// Exempts the packet from connection tracking.
     Untrack,
     /// Matches at most this number of packets per second.
@@ -294,9 +292,9 @@ impl Rule {
         self.with(Expression::Count(counter.to_owned()))
     }
 
-    /// Accepts the packet, in a form that iptables can list. The comment is cut after 255 bytes.
-    pub fn iptables_accept(self, comment: &str) -> Self {
-        self.with(Expression::Comment(comment.to_owned())).with(Expression::CountHere).accept()
+    /// Accepts the packet, in a form that iptables can list.
+    pub fn iptables_accept(self) -> Self {
+        self.with(Expression::CountHere).accept()
     }
 
     pub fn untrack(self) -> Self {
@@ -309,8 +307,14 @@ impl Rule {
     }
 
     /// Passes the packet to the program that reads this queue. Accepts it if there is none.
+    ///
+    /// A saved ruleset has the rule without this action. nft lists the target NFQUEUE as `xt target` if iptables is not
+    /// installed, which it cannot load. Otherwise it lists `queue`, which some kernels lack. Either would fail the whole file,
+    /// with the host's own firewall. So the rule first compares a name that no device can have. nft prints it verbatim, and
+    /// then reads the rest of the line as a comment.
     pub fn queue(self, number: u16) -> Self {
-        self.with(Expression::Queue(number))
+        const STARTS_COMMENT: &[u8; IFNAMSIZ] = b"-\" # unsaved: \0\0";
+        self.differs(Field::INPUT_NAME, STARTS_COMMENT).with(Expression::Queue(number))
     }
 
     /// Applies the map's verdict for the field, if there is one.

@@ -13,8 +13,8 @@ use crate::uapi::{
     NF_ACCEPT, NF_INET_FORWARD, NF_INET_LOCAL_IN, NF_INET_LOCAL_OUT, NF_INET_POST_ROUTING,
     NF_INET_PRE_ROUTING, NFPROTO_BRIDGE, NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, NFT_OBJECT_COUNTER,
     NFTA_CHAIN_HOOK, NFTA_CHAIN_NAME, NFTA_CHAIN_POLICY, NFTA_CHAIN_TYPE, NFTA_HOOK_HOOKNUM,
-    NFTA_HOOK_PRIORITY, NFTA_OBJ_NAME, NFTA_OBJ_TYPE, NFTA_RULE_CHAIN, NFTA_RULE_EXPRESSIONS, NFTA_SET_NAME,
-    NFTA_TABLE_FLAGS,
+    NFTA_HOOK_PRIORITY, NFTA_OBJ_NAME, NFTA_OBJ_TYPE, NFTA_RULE_CHAIN, NFTA_RULE_EXPRESSIONS,
+    NFTA_RULE_USERDATA, NFTA_SET_NAME, NFTA_TABLE_FLAGS,
 };
 
 /// Which packets a table sees.
@@ -189,6 +189,24 @@ impl Rule {
                 }
             });
         })
+    }
+
+    /// Like [`Self::object`], with a comment, which is cut after 127 bytes. Both nft and iptables list this form, and nft loads
+    /// it again. That does not hold for the match `comment` of iptables.
+    pub fn commented_object(
+        &self,
+        table_family: TableFamily,
+        table: &str,
+        chain: &str,
+        comment: &str,
+    ) -> Object {
+        // The user data has the format of libnftnl: a byte for the type, one for the length, and a C string.
+        const NFTNL_UDATA_RULE_COMMENT: u8 = 0;
+        let text: Vec<u8> = comment.bytes().take(127).chain([0]).collect();
+        let data = [vec![NFTNL_UDATA_RULE_COMMENT, text.len() as u8], text].concat();
+        let mut object = self.object(table_family, table, chain);
+        object.attributes.extend(Message::encode_attributes(|rule| rule.bytes(NFTA_RULE_USERDATA, &data)));
+        object
     }
 }
 

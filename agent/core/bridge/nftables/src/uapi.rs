@@ -67,14 +67,11 @@ pub const NF_NAT_RANGE_MAP_IPS: u32 = 0x1;
 pub const NF_NAT_RANGE_PROTO_SPECIFIED: u32 = 0x2;
 pub const NF_NAT_RANGE_PROTO_RANDOM_FULLY: u32 = 0x10;
 
-// linux/netfilter/xt_comment.h and xt_NFQUEUE.h
+// linux/netfilter/xt_NFQUEUE.h
 pub const NFQ_FLAG_BYPASS: u16 = 1;
-pub const XT_MAX_COMMENT_LEN: usize = 256;
 
 // linux/netfilter/nf_tables_compat.h
 pub const NFTA_MATCH_NAME: u16 = 1;
-pub const NFTA_MATCH_REV: u16 = 2;
-pub const NFTA_MATCH_INFO: u16 = 3;
 pub const NFTA_TARGET_NAME: u16 = 1;
 pub const NFTA_TARGET_REV: u16 = 2;
 pub const NFTA_TARGET_INFO: u16 = 3;
@@ -206,6 +203,7 @@ pub const NFTA_RULE_CHAIN: u16 = 2;
 pub const NFTA_RULE_HANDLE: u16 = 3;
 pub const NFTA_RULE_EXPRESSIONS: u16 = 4;
 pub const NFTA_RULE_POSITION: u16 = 6;
+pub const NFTA_RULE_USERDATA: u16 = 7;
 
 pub const NFTA_SET_NAME: u16 = 2;
 pub const NFTA_SET_FLAGS: u16 = 3;
@@ -236,6 +234,7 @@ pub const NFTA_SET_FIELD_LEN: u16 = 1;
 pub const NFTA_TABLE_NAME: u16 = 1;
 pub const NFTA_TABLE_FLAGS: u16 = 2;
 pub const NFTA_TABLE_HANDLE: u16 = 4;
+pub const NFTA_TABLE_USERDATA: u16 = 6;
 
 pub const NFTA_TRACE_TABLE: u16 = 1;
 pub const NFTA_TRACE_CHAIN: u16 = 2;

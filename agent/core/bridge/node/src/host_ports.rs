@@ -74,29 +74,25 @@ impl HostPortTable {
         written
     }
 
-    /// Restores the table whenever another program has changed it. Never returns.
+    /// Restores or removes the table whenever another program has changed or created it. Never returns.
     pub async fn keep(self) {
+        let mut watch = FirewallWatch::open(PORTS_TABLE, &self.0.netfilter)
+            .inspect_err(|error| tracing::debug!(%error, "the table of host ports is only polled"))
+            .ok();
         loop {
-            // Without host ports, the notifications about other programs' tables need not be read.
-            while !self.needs_care().await {
-                self.0.changed.notified().await;
-            }
-            let mut watch = FirewallWatch::open(PORTS_TABLE, &self.0.netfilter)
-                .inspect_err(|error| tracing::debug!(%error, "the table of host ports is only polled"))
-                .ok();
-            while self.needs_care().await {
-                self.repair().await;
-                sleep(REPAIR_DELAY).await;
-                tokio::select! {
-                    Some(()) = async { watch.as_mut()?.changed().await; Some(()) } => {}
-                    () = sleep(CHECK_INTERVAL) => {}
-                }
+            self.repair().await;
+            sleep(REPAIR_DELAY).await;
+            let polls = watch.is_none() || self.needs_polling().await;
+            tokio::select! {
+                Some(()) = async { watch.as_mut()?.changed().await; Some(()) } => {}
+                () = sleep(CHECK_INTERVAL), if polls => {}
+                () = self.0.changed.notified(), if !polls => {}
             }
         }
     }
 
     /// Returns whether a pod has a host port, or the last change has failed.
-    async fn needs_care(&self) -> bool {
+    async fn needs_polling(&self) -> bool {
         let has_ports = self.0.pods.lock().await.as_ref().is_some_and(|pods| !pods.is_empty());
         has_ports || self.0.has_failed.load(Ordering::Relaxed)
     }

@@ -58,9 +58,10 @@ impl Wiring {
             self.spawn_engine(settings, pods)
         } else if is_in_cluster {
             tracing::info!("network policies are not enforced (EXPECT_NPC)");
-            PolicyTable::open(self.node.policy_rules())
-                .and_then(|mut table| table.remove())
-                .context(NO_ACCESS)?;
+            let mut table = PolicyTable::open(self.node.policy_rules()).context(NO_ACCESS)?;
+            table.remove().context(NO_ACCESS)?;
+            let removal = table.keep_removed(self.notes.clone()).context(NO_ACCESS)?;
+            self.spawn_endless("the removal of rules for network policies", EarlyEnd::Unexpected, removal);
             Ok(EngineAccess::default())
         } else {
             if !settings.has_container_policies() {

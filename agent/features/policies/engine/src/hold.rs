@@ -15,10 +15,13 @@ use std::time::{Duration, Instant};
 
 use rustix::io::Errno;
 use weave_kernel::Netlink;
-use weave_kernel::nftables::{reconcile, remove_table};
+use weave_kernel::nftables::{Drift, correct, drift, remove_table};
 use weave_kernel::queue::{HeldPacket, PacketQueue, QueueEvent};
 use weave_nftables::packet_path::{HOLD, HOLD_QUEUE, HOLD_TABLE};
-use weave_nftables::{Element, FilledTable, IpFamily, KeyField, Rule, Set, Table, TableFamily, octets};
+use weave_nftables::{
+    Batch, Element, FilledTable, IpFamily, KeyField, Rule, Set, Table, TableFamily, octets,
+};
+use weave_node::firewall::temporary_tables;
 use weave_os::sync::lock;
 use weave_reporting::notes::{Notes, ProblemKind};
 
@@ -155,14 +158,13 @@ fn report_lost_packets(notes: &Notes, error: &io::Error) {
 impl HoldTable {
     fn create() -> io::Result<Self> {
         let netfilter = Netlink::open_netfilter().map_err(io::Error::other)?;
-        let mut table = Self {
+        replace(&netfilter, &table(&BTreeSet::new()))?;
+        Ok(Self {
             netfilter,
             sources: BTreeMap::new(),
             in_kernel: BTreeSet::new(),
             last_used: Instant::now(),
-        };
-        table.write()?;
-        Ok(table)
+        })
     }
 
     /// Holds the packets from these addresses, and schedules the release of all others.
@@ -218,7 +220,13 @@ impl HoldTable {
     fn write(&mut self) -> io::Result<()> {
         self.in_kernel.clear();
         let addresses = self.sources.keys().copied().collect();
-        reconcile(&self.netfilter, &table(&addresses)).map_err(io::Error::other)?;
+        let table = table(&addresses);
+        match drift(&self.netfilter, &table).map_err(io::Error::other)? {
+            Drift::Skeleton => replace(&self.netfilter, &table)?,
+            other @ (Drift::None | Drift::Elements(_)) => {
+                correct(&self.netfilter, &table, other).map(drop).map_err(io::Error::other)?
+            }
+        }
         self.in_kernel = addresses;
         Ok(())
     }
@@ -231,6 +239,15 @@ impl Drop for HoldTable {
             tracing::debug!(%error, table = HOLD_TABLE, "cannot remove a temporary table");
         }
     }
+}
+
+/// Creates the table as a temporary one of this process, in place of any other.
+fn replace(netfilter: &Netlink, table: &FilledTable) -> io::Result<()> {
+    let mut batch = Batch::new();
+    batch.delete_table_if_exists(TableFamily::Inet, HOLD_TABLE);
+    temporary_tables::create(&mut batch, HOLD_TABLE);
+    batch.extend_table(&table.skeleton, |set| table.elements.get(set).into_iter().flatten());
+    netfilter.transaction(&batch.finish())
 }
 
 /// Returns the table that queues the packets from these addresses.

@@ -10,19 +10,26 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
+use tokio::task::block_in_place;
+use tokio::time::sleep;
 use weave_kernel::Netlink;
 use weave_kernel::nftables::{Drift, drift_by_set, elements, has_table};
 use weave_nftables::{Batch, Element, IpFamily, TableFamily, address_from};
 use weave_policy::{Compiler, Connection, Direction, Opening, Protocol, Ruleset, nftables};
 use weave_proto::{Cidr, Ipv6Range, Names};
+use weave_reporting::notes::{Notes, ProblemKind};
 
 use weave_node::firewall::elements::POLICY_TABLE;
 use weave_node::net::{FailClosed, FirewallWatch, Protected};
 
 #[cfg(test)]
 mod tests;
+
+/// The least time between two removals of an unwanted table, so that a program that keeps creating it costs little.
+const REMOVAL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The table in the kernel.
 #[derive(Debug)]
@@ -247,6 +254,27 @@ impl PolicyTable {
             }
         }
         if batch.is_empty() { Ok(()) } else { self.netfilter.transaction(&batch.finish()) }
+    }
+
+    /// Deletes the table whenever another program has created it, and shows a failure in `notes`. Must be called in a tokio
+    /// runtime. The returned task never ends.
+    ///
+    /// # Errors
+    /// Returns an error if the kernel's tables cannot be watched.
+    pub fn keep_removed(mut self, notes: Notes) -> io::Result<impl Future<Output = ()>> {
+        let mut watch = self.watch()?;
+        Ok(async move {
+            loop {
+                let error = block_in_place(|| self.remove()).err();
+                let has_failed = error.is_some();
+                let warning = error.map(|error| format!("cannot remove the table {POLICY_TABLE}: {error}"));
+                notes.set(ProblemKind::RefusedRules, warning);
+                sleep(REMOVAL_INTERVAL).await;
+                if !has_failed {
+                    watch.changed().await;
+                }
+            }
+        })
     }
 
     /// Lists the connections that policies have denied in the last minutes.

@@ -54,7 +54,6 @@ impl Expression {
                 data.text(NFTA_OBJREF_IMM_NAME, counter);
             }),
             Self::CountHere => append(list, "counter", |_| {}),
-            Self::Comment(text) => comment(list, text),
             // This expression has no attributes, so it needs no `NFTA_EXPR_DATA`.
             Self::Untrack => list.nest(NFTA_LIST_ELEM, |item| item.text(NFTA_EXPR_NAME, "notrack")),
             Self::Limit(per_second) => append(list, "limit", |data| rate(data, *per_second)),
@@ -163,19 +162,6 @@ fn update_set(list: &mut Message, set: &str, name: &str, attributes: impl FnOnce
 fn rate(limit: &mut Message, per_second: u64) {
     limit.bytes(NFTA_LIMIT_RATE, &per_second.to_be_bytes());
     limit.bytes(NFTA_LIMIT_UNIT, &1_u64.to_be_bytes()); // one second
-}
-
-/// Appends the match `comment` of iptables. Its buffer has a fixed size, and a longer text is cut.
-fn comment(list: &mut Message, text: &str) {
-    let mut buffer = text.as_bytes().to_vec();
-    // The last byte must remain zero, because iptables reads a C string.
-    buffer.truncate(XT_MAX_COMMENT_LEN - 1);
-    buffer.resize(XT_MAX_COMMENT_LEN, 0);
-    append(list, "match", |data| {
-        data.text(NFTA_MATCH_NAME, "comment");
-        data.number(NFTA_MATCH_REV, 0);
-        data.bytes(NFTA_MATCH_INFO, &buffer);
-    });
 }
 
 fn set_labels(list: &mut Message, labels: &[u8; 16]) {

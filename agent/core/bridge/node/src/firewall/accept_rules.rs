@@ -75,9 +75,10 @@ fn split_at_place<T>(rules: &[T], role: impl Fn(&T) -> Role) -> (&[T], &[T]) {
     rules.split_at(place.end).0.split_at(place.start)
 }
 
-/// Adds the missing accept rules as `iptables-nft` 1.8.9 to 1.8.13 writes them, and returns their texts. The
-/// agent adds them by netlink, because iptables refuses to change a chain with rules that it does not
-/// understand.
+/// Adds the missing accept rules in a form that `iptables-nft` lists, and returns their texts. The agent adds them by netlink,
+/// because iptables refuses to change a chain with rules that it does not understand.
+///
+/// Deletes all other rules with the comment, such as the copies that a saved ruleset has brought back.
 fn insert_nft(netfilter: &Netlink, names: &Names, family: IpFamily, need: Need) -> io::Result<Vec<String>> {
     let rules = forward_rules(netfilter, family)?;
     if need == Need::IfPresent && !rules.iter().any(contains_our_comment) {
@@ -87,13 +88,16 @@ fn insert_nft(netfilter: &Netlink, names: &Names, family: IpFamily, need: Need) 
 
     let mut batch = Batch::new();
     let mut changed = Vec::new();
+    let mut surplus: Vec<_> = in_place.iter().collect();
     for devices in accepted_devices(names) {
         let mut rule = Rule::new();
         for device in &devices {
             rule = device.add_to(rule);
         }
-        let rule = rule.iptables_accept(COMMENT).object(family.into(), IPTABLES_TABLE, IPTABLES_FORWARD);
-        if in_place.iter().any(|found| rule.is_covered_by(found)) {
+        let rule =
+            rule.iptables_accept().commented_object(family.into(), IPTABLES_TABLE, IPTABLES_FORWARD, COMMENT);
+        if let Some(index) = surplus.iter().position(|found| rule.is_covered_by(found)) {
+            surplus.remove(index);
             continue;
         }
         match before.last() {
@@ -107,8 +111,8 @@ fn insert_nft(netfilter: &Netlink, names: &Names, family: IpFamily, need: Need) 
             as_arguments(&devices)
         ));
     }
-    for misplaced in before.iter().filter(|rule| contains_our_comment(rule)) {
-        batch.delete_rule(misplaced);
+    for obsolete in before.iter().chain(surplus).filter(|rule| contains_our_comment(rule)) {
+        batch.delete_rule(obsolete);
     }
 
     if !batch.is_empty() {

@@ -21,6 +21,7 @@ use weave_nftables::{
 };
 
 use super::elements::HOLD_TABLE;
+use super::temporary_tables;
 
 /// The protocol of forwarded test packets: a number for experiments (RFC 3692).
 pub(crate) const PROTOCOL: u8 = 253;
@@ -106,6 +107,7 @@ pub(crate) fn remove_finished_tables(netfilter: &Netlink) -> io::Result<()> {
 fn clear_table(netfilter: &Netlink, batch: &mut Batch, name: &str) {
     // In case of doubt the rules go, and the table follows later.
     if can_packets_wait(netfilter).unwrap_or(true) {
+        temporary_tables::create(batch, name);
         batch.flush_table(TableFamily::Inet, name);
     } else {
         batch.delete_table_if_exists(TableFamily::Inet, name);
@@ -156,6 +158,7 @@ impl<const TESTS: usize> HookCounters<TESTS> {
         let netfilter = Netlink::open_netfilter().map_err(io::Error::other)?;
         let mut batch = Batch::new();
         clear_table(&netfilter, &mut batch, name);
+        temporary_tables::create(&mut batch, name);
         batch.extend_table(&table, |_| std::iter::empty::<&Element>());
         netfilter.transaction(&batch.finish())?;
 

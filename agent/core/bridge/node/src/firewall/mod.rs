@@ -1,8 +1,8 @@
 //! The agent's nftables tables: `inet weave` for routed packets, and `bridge weave`, the guard at the pods'
 //! ports.
 //!
-//! This module reads and writes only these two tables, with the exceptions in `accept_rules`, `transit` and
-//! `hook_counters`. Network policies have their own table, in `weave-policy-engine`.
+//! This module reads and writes only these two tables, with the exceptions in `accept_rules`, `transit`,
+//! `hook_counters` and `temporary_tables`. Network policies have their own table, in `weave-policy-engine`.
 //!
 //! # Skeleton and elements
 //!
@@ -35,6 +35,7 @@ pub(crate) mod narrow_paths;
 pub(crate) mod observe;
 pub(crate) mod programs;
 pub(crate) mod render;
+pub mod temporary_tables;
 pub(crate) mod transit;
 
 mod desired;

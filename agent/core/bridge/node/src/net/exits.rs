@@ -219,8 +219,11 @@ impl Exits {
         self.spec = Some(spec);
     }
 
-    /// Returns whether another program may have changed the table.
+    /// Returns whether another program may have changed or created the table.
     pub(super) fn has_table_changed(&self, kernel: &Kernel) -> bool {
+        if self.is_clean {
+            return has_table(&kernel.netfilter).unwrap_or(true);
+        }
         let is_right =
             |applied: &Objects| matches!(drift(&kernel.netfilter, &applied.table), Ok(Drift::None));
         self.applied.as_ref().is_some_and(|applied| !is_right(applied))
@@ -237,7 +240,8 @@ impl Exits {
         publish(&self.tunnels, spec.forwarding.clone());
         let is_empty = spec.forwarding.routes.is_empty();
         if is_empty && self.is_clean {
-            return Ok(());
+            // A saved ruleset can bring the table back.
+            return remove_table(&kernel.netfilter, TableFamily::Inet, ROUTES_TABLE);
         }
         self.is_clean = false;
 

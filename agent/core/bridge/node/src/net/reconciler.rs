@@ -56,7 +56,7 @@ use super::sysctl::Sysctls;
 use super::transit::Transit;
 use super::watch::{Changed, FirewallWatch, ForeignRuleWatch, RouteWatch, WatchFilter};
 use super::{desired, excerpt};
-use crate::firewall::{self, dynamic_sets};
+use crate::firewall::{self, dynamic_sets, temporary_tables};
 use crate::spec::NodeSpec;
 
 mod attach;
@@ -315,8 +315,11 @@ impl Reconciler {
     }
 
     fn are_other_tables_outdated(&self, changes: TableChanges) -> bool {
-        let has_changed =
-            || self.transit.has_filter_changed(&self.kernel) || self.exits.has_table_changed(&self.kernel);
+        let has_changed = || {
+            self.transit.has_filter_changed(&self.kernel)
+                || self.exits.has_table_changed(&self.kernel)
+                || temporary_tables::unused(&self.kernel.netfilter).is_ok_and(|tables| !tables.is_empty())
+        };
         self.transit.has_switch_changed(&self.kernel.sysctls)
             || (changes != TableChanges::NoneNoticed && has_changed())
     }

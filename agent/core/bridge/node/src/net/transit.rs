@@ -77,10 +77,9 @@ impl Transit {
         })
     }
 
-    /// Returns whether another program may have changed or deleted the filter.
+    /// Returns whether another program may have changed, deleted or created the filter.
     pub(super) fn has_filter_changed(&self, kernel: &Kernel) -> bool {
-        self.is_limited()
-            && !self.filter.is_installed(&kernel.netfilter, kernel.options.names).unwrap_or(false)
+        !self.filter.is_installed(&kernel.netfilter, kernel.options.names).unwrap_or(false)
     }
 
     /// Updates the filter, and then sets the switches that pods need.

@@ -26,6 +26,8 @@ impl PolicyEngine {
     /// and reports it.
     pub(super) fn verify(&mut self, now: Instant) {
         let start = processor_time();
+        // A saved ruleset can bring back a table that is not needed. Then `apply` removes it.
+        self.has_table |= !self.needs_table();
         let result = lock(&self.table).restore();
         match result {
             Ok(TableUpdate::Unchanged) => {}

@@ -1,4 +1,5 @@
-//! Tests that the agent's probes of other firewalls do not drop the first packets of a container while they wait.
+//! Tests that the agent's probes of other firewalls do not drop the first packets of a container while they wait, and
+//! that the agent tells their temporary tables from saved copies.
 
 use std::collections::BTreeSet;
 use std::net::UdpSocket;
@@ -8,6 +9,7 @@ use weave_lab::wait::deadline;
 use weave_reporting::notes::Notes;
 
 use crate::PacketHold;
+use weave_node::firewall::arrival_probe::ArrivalProbe;
 use weave_node::net::lab::*;
 
 /// Stands for the container. Packets on the loopback device pass the same hook as those from the bridge.
@@ -55,4 +57,30 @@ fn held_packet_survives_the_probes_of_another_firewall() {
     });
     let tables = || host.run("nft list tables");
     until("the probe's table is gone", tables, |tables| !tables.contains("weave_probe"));
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn temporary_tables_stay_while_in_use_but_not_from_a_saved_ruleset() {
+    let _lab = lab();
+    let host = Host::new();
+    let node = host.node();
+    apply(&node, spec(1));
+    let tables = || host.run("nft list tables");
+    let has_both = |tables: String| tables.contains("weave_hold") && tables.contains("weave_check");
+
+    let mut saved = String::new();
+    let hold = hold_packet_during(&host, || {
+        let _check = host.inside(|| ArrivalProbe::start([10, 33, 0, 9].into(), None)).unwrap();
+        saved = host.run("nft list table inet weave_hold") + &host.run("nft list table inet weave_check");
+        host.run("nft add table inet weave_doctor");
+        until("the table of no process is gone", tables, |tables| !tables.contains("weave_doctor"));
+        assert!(has_both(tables()) && host.run("nft list table inet weave_check").contains("drop"));
+    });
+    drop(hold);
+    let is_clean = |tables: &str| !tables.contains("weave_hold") && !tables.contains("weave_check");
+    until("the tables have ended", tables, |tables| is_clean(tables));
+
+    host.shell(&format!("nft -f - <<'end'\n{saved}\nend"));
+    until("the saved tables are gone", tables, |tables| is_clean(tables));
 }

@@ -18,6 +18,7 @@ use weave_kernel::names::MAX_PORTS;
 
 use super::Reconciler;
 use super::schedule::FinishedPass;
+use crate::firewall::temporary_tables;
 use crate::net::channels::{BridgeState, publish};
 use crate::net::error::{NetError, Problem};
 use crate::net::fail_closed::Protected;
@@ -87,6 +88,8 @@ impl Reconciler {
         }
         self.exits.forget_kernel();
         problems.extend(self.update_exits().err().map(|error| Problem::of_node(&error)));
+        let removal = temporary_tables::remove_unused(&self.kernel.netfilter);
+        problems.extend(removal.err().map(|error| Problem::of_node(&error)));
 
         if problems.is_empty()
             && let Some(spec) = self.spec_for_probes()
