@@ -145,7 +145,12 @@ fn check_enforcement_can_be_switched_off(cluster: &Agents, client: &Pod, server:
     probe::reach(client.ns(), server.service(), server.name())?;
     let tables = host.ns()?.run("nft list tables")?;
     ensure!(!tables.contains("weave_policy"), "the policy table is left: {tables}");
-    Ok(())
+    host.ns()?.nft("table inet weave_policy {}")?;
+    eventually("the table of a saved ruleset is removed", || {
+        let tables = host.ns()?.run("nft list tables")?;
+        ensure!(!tables.contains("weave_policy"), "{tables}");
+        Ok(())
+    })
 }
 
 #[test]

@@ -48,6 +48,7 @@ mod quic;
 mod recovery;
 mod relay;
 mod renumbering;
+mod saved_ruleset;
 mod scale;
 mod shared_limits;
 mod traffic;

@@ -4,13 +4,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Context as _, Result, ensure};
-use weave_netns::exits::{LAN, Lan};
 use weave_netns::ns::Netns;
 use weave_netns::settings::Settings;
 use weave_netns::{AgentOptions, Lab, command, eventually, probe, run_in_lab};
 
 /// Debian suites, the oldest nft first.
-const SUITES: [&str; 3] = ["bookworm", "trixie", "sid"];
+pub(crate) const SUITES: [&str; 3] = ["bookworm", "trixie", "sid"];
 /// Rules of the agent's tables that every version must list.
 const RULES: [&str; 4] = [
     "iifname . @ll,0,112 . @nh,96,32 @frames accept",
@@ -27,7 +26,7 @@ const OTHER_TABLE: &str = "table inet other {
     chain forward { type filter hook forward priority 0; ip saddr @plain tcp dport { 80, 443 } counter; }
 }";
 
-fn program(suite: &str) -> Result<PathBuf> {
+pub(crate) fn program(suite: &str) -> Result<PathBuf> {
     let program = Settings::read()?.cache.join("weave-nft").join(suite).join("nft");
     ensure!(program.is_file(), "{} is missing: run tests/netns/fetch-nft.sh", program.display());
     Ok(program)
@@ -79,33 +78,6 @@ fn list_and_load(flags: &[&str]) {
             // Some nodes save the output of nft and load it at their next start.
             node.succeed(command::words(&program, ["-c", "-f", "-"]), &tables)
                 .with_context(|| format!("nft of {suite} cannot load its own output"))?;
-        }
-        Ok(())
-    });
-}
-
-#[test]
-#[ignore = "needs other versions of nft: make test-system"]
-fn all_nft_versions_can_list_and_load_the_table_of_routes() {
-    run_in_lab(|lab| {
-        let [a, hub] = lab.locked_mesh(["a", "hub"], &["--ipv6-prefix=auto"])?;
-        let _pod = a.pod_in("billing")?;
-        a.route("add default --via hub,a --from billing --except 192.168.1.0/24")?;
-        a.route("add 2001:db8:7::/48 --via hub")?;
-        // An exit node has further rules for a LAN, and for the source address of its routes.
-        let _lan = Lan::behind(&a)?;
-        a.route(&format!("add {LAN} --via a"))?;
-        a.wait_route(LAN, Some("a"), &["ready"])?;
-        a.wait_route("default", Some("hub"), &["ready", "ready"])?;
-        let (node, empty) = (a.ns()?, hub.bare_pod("empty")?);
-        for suite in SUITES {
-            let program = program(suite)?;
-            let table = list(&node, &program, "table inet weave_routes")?;
-            ensure!(table.contains("ip daddr != 192.168.1.0/24"), "nft of {suite} shows:\n{table}");
-            let rules = format!("flush ruleset\n{table}");
-            empty
-                .succeed(command::words(&program, ["-f", "-"]), &rules)
-                .with_context(|| format!("nft of {suite}"))?;
         }
         Ok(())
     });
