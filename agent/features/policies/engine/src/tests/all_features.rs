@@ -11,7 +11,9 @@ use std::time::Duration;
 use weave_exit_routes::RouteList;
 use weave_exit_routes::forwarding::{Forwarding, NextHop, Selection};
 use weave_exit_routes::uplink::{Guard, Hop, SourceRule, UplinkRules};
-use weave_policy::{Chain, ChainRule, ChainVerdict, Condition, Direction, Elements, Ruleset};
+use weave_policy::{
+    Chain, ChainRule, ChainVerdict, Condition, Direction, Elements, PortRange, Protocol, Ruleset,
+};
 use weave_proto::Cidr;
 use weave_proto::Ipv6Prefix;
 use weave_proto::local::cni::{HostPorts, PortMapping, PortProtocol};
@@ -83,11 +85,15 @@ fn routes() -> RoutesSpec {
     RoutesSpec { forwarding, served: vec![served], uplinks, ..RoutesSpec::default() }
 }
 
-/// The pod accepts no connection, and may connect only to a domain name.
+/// The pod accepts only some ports from one network, and may connect only to a domain name.
 fn policies() -> Ruleset {
     let deny = ChainRule { conditions: Vec::new(), verdict: ChainVerdict::Deny };
     let conditions = vec![Condition::Domain("names".to_owned())];
     let egress = vec![ChainRule { conditions, verdict: ChainVerdict::Allow }, deny.clone()];
+    let conditions = vec![Condition::Port("ports".to_owned()), Condition::PeerAndPort("blocks".to_owned())];
+    let ingress = vec![ChainRule { conditions, verdict: ChainVerdict::Allow }, deny];
+    let ports = [PortRange { protocol: Protocol::Tcp, first: 80, last: 90 }];
+    let blocks = [([192, 0, 2, 0].into(), [192, 0, 2, 255].into())];
     let patterns = Arc::new(BTreeSet::from(["example.com".parse().unwrap()]));
     let NodeSpec { mesh_range, options, .. } = node_spec();
     Ruleset {
@@ -95,10 +101,15 @@ fn policies() -> Ruleset {
         ingress: [(POD, "to_pod".to_owned())].into(),
         chains: [
             ("from_pod".to_owned(), Arc::new(Chain { direction: Direction::Egress, rules: egress })),
-            ("to_pod".to_owned(), Arc::new(Chain { direction: Direction::Ingress, rules: vec![deny] })),
+            ("to_pod".to_owned(), Arc::new(Chain { direction: Direction::Ingress, rules: ingress })),
         ]
         .into(),
-        sets: [("names".to_owned(), Elements::Domains(Arc::clone(&patterns)))].into(),
+        sets: [
+            ("names".to_owned(), Elements::Domains(Arc::clone(&patterns))),
+            ("ports".to_owned(), Elements::Ports(Arc::new(ports.into()))),
+            ("blocks".to_owned(), Elements::Blocks(Arc::new(blocks.into()))),
+        ]
+        .into(),
         domain_sets: [(POD, [("names".into(), patterns)].into())].into(),
         resolvers: [ip("192.168.77.53")].into(),
         pod_cidr: Some(mesh_range),
@@ -126,9 +137,9 @@ fn tables(host: &Host) -> String {
     names.into_iter().map(|table| host.run(&format!("nft --terse --stateless list {table}"))).collect()
 }
 
-/// Removes the rules that queue packets. nft would need the module `nft_queue` to load them, which the agent does not.
+/// Removes the rules that queue packets, which nft loads without their action.
 fn without_queues(listing: &str) -> String {
-    listing.split_inclusive('\n').filter(|line| !line.contains("queue ")).collect()
+    listing.split_inclusive('\n').filter(|line| !line.contains(r#"iifname != "-""#)).collect()
 }
 
 /// Lists the routing rules and the agent's routing tables, as comments.
@@ -173,8 +184,8 @@ fn node_with_every_feature_matches_the_golden_listing() {
     // Each version of nft has its own notation, so the same program lists both sides.
     let golden = std::fs::read_to_string(GOLDEN).unwrap();
     let reference = Host::new();
-    reference.shell(&format!("nft -f - <<'end'\n{}\nend", without_queues(&golden)));
-    assert_same(&tables(&reference), &without_queues(&listed));
+    reference.shell(&format!("nft -f - <<'end'\n{golden}\nend"));
+    assert_same(&without_queues(&tables(&reference)), &without_queues(&listed));
     assert_eq!(listed.matches("queue ").count(), golden.matches("queue ").count());
     let comments: String = golden.split_inclusive('\n').filter(|line| line.starts_with('#')).collect();
     assert_same(&comments, &routing);
