@@ -11,13 +11,12 @@ use std::net::Ipv4Addr;
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use rustix::io::Errno;
+use weave_kernel::nftables::check_batch;
 use weave_kernel::{Netlink, conntrack, errno};
 use weave_nftables::{Batch, Field, KeyField, Rule, Set, SourcePorts, Table, TableFamily, packet_path};
 use weave_node::net;
 
-use self::probes::{
-    PROBE_NAME, batch_for, check_batch, empty_table, try_field, try_hook, try_rule, try_with_counter,
-};
+use self::probes::{PROBE_NAME, batch_for, empty_table, try_field, try_hook, try_rule, try_with_counter};
 use super::{Finding, Node, Severity, or_ok};
 use crate::optional_files::read;
 

@@ -6,12 +6,13 @@ use std::collections::BTreeSet;
 use std::io;
 
 use netlink_packet_core::{NLM_F_DUMP, NLM_F_REQUEST};
+use netlink_sys::protocols::NETLINK_NETFILTER;
 use rustix::io::Errno;
 use weave_nftables::uapi::{
     NFT_MSG_GETGEN, NFT_MSG_GETOBJ, NFT_MSG_GETTABLE, NFT_MSG_NEWTABLE, NFT_OBJECT_COUNTER, NFTA_GEN_ID,
     NFTA_OBJ_DATA, NFTA_OBJ_NAME, NFTA_OBJ_TABLE, NFTA_OBJ_TYPE, NFTA_RULE_CHAIN, NFTA_RULE_TABLE,
 };
-use weave_nftables::{Count, Element, Message, Object, SetId, TableFamily, kind};
+use weave_nftables::{Batch, Count, Element, Message, Object, SetId, TableFamily, kind};
 
 pub use self::reconcile::{
     Drift, correct, drift, drift_by_set, has_table, read_skeleton, reconcile, remove_table,
@@ -38,6 +39,14 @@ fn read_generation(netfilter: &Netlink) -> io::Result<u32> {
         Some(&bytes) => Ok(u32::from_be_bytes(bytes)),
         None => Err(io::ErrorKind::InvalidData.into()),
     }
+}
+
+/// Lets the kernel check a transaction without committing it, as `nft --check` does.
+pub fn check_batch(batch: Batch) -> io::Result<()> {
+    let mut messages = batch.finish();
+    // The kernel answers a transaction without its end message, and then undoes it.
+    messages.pop();
+    Netlink::open(NETLINK_NETFILTER)?.transaction(&messages)
 }
 
 /// Returns the number of packets of a counter in an inet table. 0 if it does not exist.

@@ -2,8 +2,7 @@
 
 use std::io;
 
-use netlink_sys::protocols::NETLINK_NETFILTER;
-use weave_kernel::Netlink;
+use weave_kernel::nftables::check_batch;
 use weave_nftables::{BaseHook, Batch, Chain, Element, Field, Rule, Table, TableFamily};
 
 /// The name of the chains, sets and counters in the requests. The kernel never commits them.
@@ -45,12 +44,4 @@ pub(super) fn batch_for(table: &Table) -> Batch {
     let mut batch = Batch::new();
     batch.extend_table(table, |_| std::iter::empty::<&Element>());
     batch
-}
-
-/// Lets the kernel check a transaction without committing it.
-pub(super) fn check_batch(batch: Batch) -> io::Result<()> {
-    let mut messages = batch.finish();
-    // The kernel answers a transaction without its end message, and then undoes it.
-    messages.pop();
-    Netlink::open(NETLINK_NETFILTER)?.transaction(&messages)
 }
