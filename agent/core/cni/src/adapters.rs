@@ -131,7 +131,6 @@ pub struct BridgeInfo {
     pub has_multicast: bool,
     /// Whether the agent has a DNS server, so that pods need a route to it.
     pub has_dns: bool,
-    /// The domain of that server. `None` while pods cannot use it: after `weave hide`, or if another
-    /// program has the DNS port.
+    /// The domain of that server. `None` while pods cannot use it, as after `weave hide`.
     pub dns_domain: Option<String>,
 }

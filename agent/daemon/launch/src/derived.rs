@@ -144,6 +144,11 @@ pub(super) fn dns_domain(settings: &Settings) -> Option<String> {
     if settings.serves_dns() { Some(settings.network.dns_domain.to_string()) } else { None }
 }
 
+/// Returns the port at which the agent's DNS server listens. Without a server, it has no effect.
+pub(super) fn dns_port(settings: &Settings) -> u16 {
+    if settings.serves_dns() { weave_node::firewall::dns_listen_port() } else { weave_dns::PORT }
+}
+
 pub(super) fn driver_settings(settings: &Settings, name: PeerName, node: &NodeNetwork) -> DriverSettings {
     DriverSettings {
         name,
@@ -158,7 +163,7 @@ pub(super) fn driver_settings(settings: &Settings, name: PeerName, node: &NodeNe
 }
 
 /// Returns the options of the node's network. Those that change while the agent runs are not set yet.
-pub(super) fn host_options(settings: &Settings, tcp_port: Option<u16>) -> HostOptions {
+pub(super) fn host_options(settings: &Settings, tcp_port: Option<u16>, dns_port: u16) -> HostOptions {
     HostOptions {
         names: settings.names,
         no_masquerade: settings.node.no_masquerade.clone().unwrap_or_default().0,
@@ -171,6 +176,7 @@ pub(super) fn host_options(settings: &Settings, tcp_port: Option<u16>) -> HostOp
         forwards_all: settings.kubernetes.kubernetes,
         forward_accept: settings.node.forward_accept,
         serves_dns: settings.serves_dns(),
+        dns_port,
         // `None` leaves out the rules for address translation, which Kubernetes does not need.
         translations: if settings.kubernetes.kubernetes { None } else { Some(BTreeMap::new()) },
         control_port: settings.mesh.port.get(),

@@ -182,7 +182,6 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
             policy_sources: prepared.policy_sources,
             follower: FollowerParts { start, published, tunnel_error },
             dns_services: directory.dns.as_ref().map(|dns| dns.services.clone()),
-            dns_server: directory.dns.as_ref().map(|dns| Arc::clone(&dns.server)),
         };
         wiring.serve_containers(settings, parts, &traffic)?;
     }
@@ -238,6 +237,8 @@ struct Wiring {
     settings: watch::Receiver<Resolved>,
     /// `None` unless the port of `--tcp-port` is open.
     tcp_port: Option<u16>,
+    /// The port of the DNS sockets. The node's firewall leads queries there.
+    dns_port: u16,
     paths: Paths,
     attachments: AttachmentFiles,
     allocations: Allocations,
@@ -345,6 +346,7 @@ impl Wiring {
             agent,
             settings: published_settings,
             tcp_port,
+            dns_port: derived::dns_port(settings),
             exposure: ExposureSetting::load(&data_dir, settings.kubernetes.kubernetes),
             applied: AppliedHandle::new(holds.clone()),
             holds,

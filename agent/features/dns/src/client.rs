@@ -21,7 +21,7 @@ const MAX_RESOLVERS: usize = 3;
 /// Length of the ID with which a message begins, in bytes.
 const ID_LEN: usize = 2;
 /// Where the agent answers the node's own programs, with `--host-dns`.
-pub(crate) const HOST_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 67, 83));
+pub(crate) const HOST_ADDRESS: IpAddr = IpAddr::V4(weave_kernel::names::HOST_DNS_ADDRESS);
 
 /// How a query travels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

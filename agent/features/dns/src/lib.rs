@@ -42,5 +42,5 @@ pub use zone::Zone;
 /// The file from which the node's programs get their DNS servers.
 pub const RESOLV_CONF: &str = "/etc/resolv.conf";
 
-/// The port of DNS, for UDP and TCP.
+/// The port to which clients send queries, by UDP and TCP. The agent listens at [`ServerInputs::port`].
 pub const PORT: u16 = weave_proto::ports::DNS_PORT;

@@ -16,7 +16,6 @@ mod udp;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use hickory_proto::op::{Message, ResponseCode};
@@ -29,7 +28,6 @@ use weave_proto::{Cidr, PeerName};
 use weave_reporting::notes::{Notes, ProblemKind};
 
 use self::sockets::{bind, bind_warning};
-use crate::PORT;
 use crate::client::Transport;
 use crate::forwarder::Forwarder;
 use crate::liveness::{LastReplies, live_peers};
@@ -80,6 +78,8 @@ pub struct ServerInputs {
     pub nodes: watch::Receiver<NodeNames>,
     /// Where to listen, and whom to serve.
     pub network: watch::Receiver<Network>,
+    /// The port at which to listen. The node's firewall leads the queries for port 53 there.
+    pub port: u16,
 }
 
 /// Answers queries for the mesh's names, and forwards the others.
@@ -93,7 +93,6 @@ pub struct Server {
     notes: Notes,
     /// Where the server listens. `None` while it has no sockets.
     address: watch::Sender<Option<IpAddr>>,
-    has_bind_failed: AtomicBool,
     forwarded: Pool,
     connections: Pool,
     rates: QueryRates,
@@ -114,7 +113,6 @@ impl Server {
             replies: watch::Sender::default(),
             notes,
             address,
-            has_bind_failed: AtomicBool::new(false),
             forwarded: Pool::new(MAX_FORWARDED, Quota::ForwardedQueries, excess.clone()),
             connections: Pool::new(MAX_CONNECTIONS.into(), Quota::Connections, excess.clone()),
             rates: QueryRates::new(excess.clone(), Instant::now()),
@@ -127,9 +125,9 @@ impl Server {
         *self.address.borrow()
     }
 
-    /// Returns whether the last attempt to open the sockets has failed. That is false before the first one.
-    pub fn has_bind_failed(&self) -> bool {
-        self.has_bind_failed.load(Ordering::Relaxed)
+    /// Returns the port of the agent's DNS sockets.
+    pub(crate) const fn port(&self) -> u16 {
+        self.inputs.port
     }
 
     /// Returns the peers whose names are served: the reachable ones, and those that `liveness.rs` still
@@ -190,12 +188,11 @@ impl Server {
     }
 
     async fn serve_at(self: &Arc<Self>, address: IpAddr) {
+        let endpoint = SocketAddr::new(address, self.port());
         let (udp, tcp) = loop {
-            let bound = bind((address, PORT).into(), MAX_CONNECTIONS.into());
-            self.has_bind_failed.store(bound.is_err(), Ordering::Relaxed);
-            match bound {
+            match bind(endpoint, MAX_CONNECTIONS.into()) {
                 Ok(sockets) => break sockets,
-                Err(error) => self.notes.set(ProblemKind::DnsSockets, Some(bind_warning(address, &error))),
+                Err(error) => self.notes.set(ProblemKind::DnsSockets, Some(bind_warning(endpoint, &error))),
             }
             sleep(BIND_INTERVAL).await;
         };
@@ -232,7 +229,7 @@ impl Server {
 
     /// Answers from the directory. The DNS records have a random order, because most clients use the first.
     fn look_up(&self, request: &Message, client: IpAddr) -> Lookup {
-        let ServerInputs { directory, identities, services, nodes, network } = &self.inputs;
+        let ServerInputs { directory, identities, services, nodes, network, .. } = &self.inputs;
         let directory = directory.borrow();
         let scope = Scope {
             client,

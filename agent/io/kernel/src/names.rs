@@ -19,6 +19,8 @@ pub const VXLAN6: &str = "weave-vx6";
 pub const MULTICAST_VXLAN: &str = "weave-mc";
 /// The TUN device of the encrypted methods. The data plane creates it.
 pub const TUN: &str = "weave-tun";
+/// The address of the loopback device at which the agent answers the node's own programs, with `--host-dns`.
+pub const HOST_DNS_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 67, 83);
 
 /// Returns the agent's devices that have routes: the bridge, and the tunnel devices.
 pub const fn routed_devices(names: &Names) -> [&'static str; 4] {

@@ -88,12 +88,22 @@ fn successor_replaces_the_last_release() {
         host.install(Version::Released, Version::Today)?;
         host.relaunch()?;
         host.wait_ready()?;
-        let _pod = host.pod("new").context("the new plugin with the old agent")?;
+        let pod = host.pod("new").context("the new plugin with the old agent")?;
+        // This client keeps its port, and so its conntrack entry, as nginx does.
+        let mut client = weave_netns::dns::Client::new(pod.ns(), [169, 254, 67, 83].into())?;
+        let mut wait_for_name = |agent: &str| eventually(agent, || client.resolve("new.weave.local"));
+        wait_for_name("the old agent answers")?;
         host.install(Version::Today, Version::Today)?;
         let _old = host.launch_successor(&["--handover"])?;
         wait_serving(host)?;
         ensure!(host.status(&[])?["version"] == env!("CARGO_PKG_VERSION"), "the old agent still answers");
-        pair.wait_reachable("the successor carries packets")
+        pair.wait_reachable("the successor carries packets")?;
+        wait_for_name("the successor answers")?;
+
+        host.stop_agent()?;
+        host.install(Version::Released, Version::Today)?;
+        host.relaunch()?;
+        wait_for_name("the old agent answers after a rollback").map(drop)
     });
 }
 

@@ -147,11 +147,18 @@ fn rules_in_the_kernel_are_those_of_the_golden_files() {
         // Only the second agent runs without Kubernetes, and so has a DNS server, translations and closed programs.
         let second_reference = golden_firewall(&hosts[1], &[])?;
         let node = hosts[0].ns()?;
-        let reference = golden_firewall(&hosts[0], &["dnat ip to", "@hairpins"])?;
-        for chain in ["before_dnat", "into_overlay", "dns_of_node", "translate_for_node", "own_programs"] {
+        let reference = golden_firewall(&hosts[0], &["dnat ip to", "@hairpins", "jump from_dns_server"])?;
+        let of_dns = ["dns_of_node", "dns_port", "to_dns_server", "from_dns_server"];
+        for chain in of_dns.into_iter().chain([
+            "before_dnat",
+            "output",
+            "into_overlay",
+            "translate_for_node",
+            "own_programs",
+        ]) {
             ensure_equal(&*hosts[1].ns()?, &second_reference, "inet weave", &format!("chain {chain}"))?;
         }
-        for chain in ["dns_of_node", "translate_for_node", "own_programs", "refuse_not_exposed"] {
+        for chain in of_dns.into_iter().chain(["translate_for_node", "own_programs", "refuse_not_exposed"]) {
             reference.nft(&format!("delete chain inet weave {chain}"))?;
         }
         for table in ["inet weave", "bridge weave"] {

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::fmt::Display;
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -12,7 +13,7 @@ use weave_netns::command::{self, ChildGuard};
 use weave_netns::family::IPV6_PREFIX;
 use weave_netns::ns::Netns;
 use weave_netns::pair::AS_GATEWAY;
-use weave_netns::probe::ping;
+use weave_netns::probe::{Probe, ping};
 use weave_netns::wait::{deadline, throughout, within};
 use weave_netns::{AgentOptions, Host, Lab, eventually, run_in_lab};
 
@@ -346,22 +347,118 @@ fn only_the_node_and_its_containers_get_answers() {
     });
 }
 
+/// Admits only port 53 from containers, as the manual's rules for ufw and firewalld do.
+const ONLY_PORT_53: &str = "table inet host { chain input { type filter hook input priority 10;
+    ct state invalid drop; ct state established,related accept; th dport 53 accept; iifname weave drop; }; }";
+
+/// Leads port 53 of all the node's addresses elsewhere, as a runtime does for a container that publishes it.
+const PUBLISHED_PORT_53: &str = "table ip runtime {
+    chain publish { fib daddr type local meta l4proto { tcp, udp } th dport 53 redirect to :5353; }
+    chain arriving { type nat hook prerouting priority -100; jump publish; }
+    chain local { type nat hook output priority -100; jump publish; }
+}";
+
+#[test]
+#[ignore = "needs root: make test"]
+fn host_keeps_port_53_and_its_firewall_sees_no_other() {
+    run_in_lab(|lab| {
+        let host = lab.host("a")?;
+        let node = host.ns()?;
+        let lan = Client { ns: lab.underlay(), server: host.address().to_string() };
+        let start_dnsmasq = || {
+            let line = "dnsmasq --keep-in-foreground --conf-file=/dev/null --pid-file= --no-resolv --no-hosts \
+                        --host-record=nas.lan,192.0.2.50";
+            let dnsmasq = ChildGuard(node.start(command::words("env", line.split_whitespace()))?);
+            lan.wait("nas.lan", &["192.0.2.50"])?;
+            lan.wait("+tcp nas.lan", &["192.0.2.50"]).map(|()| dnsmasq)
+        };
+        node.nft(ONLY_PORT_53)?;
+        let dnsmasq = start_dnsmasq()?;
+        host.launch(&AgentOptions::founder(1, &[]))?;
+        host.wait_ready()?;
+
+        let pod = host.pod("web")?;
+        let bridge: Ipv4Addr = serde_json::from_value(host.status(&[])?["node"]["address"].take())?;
+        let mut clients = Vec::new();
+        for ns in [pod.ns(), &node] {
+            clients.extend([Client::new(ns, &host)?, Client { ns, server: bridge.to_string() }]);
+        }
+        let wait_for_answers = || {
+            for client in &clients {
+                client.wait("web.weave.local", &[pod.address()])?;
+                client.wait("+tcp web.weave.local", &[pod.address()])?;
+            }
+            anyhow::Ok(())
+        };
+        wait_for_answers()?;
+        drop(dnsmasq);
+        let _dnsmasq = start_dnsmasq().context("dnsmasq does not start after the agent")?;
+
+        // Without offload, the rules must update the checksums.
+        pod.ns().run("ethtool -K eth0 tx off")?;
+        node.run(&format!("ethtool -K {} tx off", pod.host_interface()?))?;
+        node.nft(PUBLISHED_PORT_53)?;
+        wait_for_answers()?;
+
+        // The agent's own port is no way around a policy for port 53.
+        node.nft("delete table inet host")?;
+        let socket = pod.ns().enter(|| UdpSocket::bind("0.0.0.0:0"))??;
+        socket.set_read_timeout(Some(deadline()))?;
+        for (id, port) in [(1, 253), (2, 53)] {
+            let query =
+                [&[id], &b"\0\x01\0\0\x01\0\0\0\0\0\0\x03web\x05weave\x05local\0\0\x01\0\x01"[..]].concat();
+            socket.send_to(&query, (bridge, port))?;
+        }
+        let mut answer = [0; 512];
+        socket.recv(&mut answer)?;
+        ensure!(answer[0] == 2, "port 253 answers");
+
+        // A client must not wait for a stopped agent before it asks its next server.
+        host.stop_agent()?;
+        for client in &clients {
+            let server = (client.server.parse::<Ipv4Addr>()?, 53).into();
+            for probe in [Probe::udp(client.ns, server), Probe::connect(client.ns, server)] {
+                probe.with_control(Probe::ping(client.ns, bridge)).ensure_refused()?;
+            }
+        }
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn agent_in_a_user_namespace_answers_queries() {
+    run_in_lab(|lab| {
+        let host = lab.host("a")?;
+        let wrapper =
+            ["unshare", "--map-root-user", "--net", "sh", "-c", "ip link set lo up && exec \"$@\"", "sh"];
+        host.launch(&AgentOptions {
+            wrapper: wrapper.map(str::to_owned).into(),
+            ..AgentOptions::founder(1, &[])
+        })?;
+        host.wait_ready()?;
+        host.weave(&["dns-add", "192.0.2.7", "-h", "printer"])?;
+        let node = Netns::at(Path::new(&format!("/proc/{}/ns/net", host.pid()?)), "unprivileged")?;
+        Client::new(&node, &host)?.wait("printer.weave.local", &["192.0.2.7"])
+    });
+}
+
 #[test]
 #[ignore = "needs root: make test"]
 fn taken_port_is_a_problem_until_it_is_free_and_no_dns_opens_none() {
     run_in_lab(|lab| {
         let host = lab.host("a")?;
         let node = host.ns()?;
-        let take_port = || node.enter(|| UdpSocket::bind("0.0.0.0:53"))?.context("port 53 is taken");
+        let take_port = || node.enter(|| UdpSocket::bind("0.0.0.0:253"))?.context("port 253 is taken");
         let rival = take_port()?;
         host.launch(&AgentOptions::founder(1, &[]))?;
         host.wait_ready()?;
         let pod = host.pod("web")?;
-        wait_warning(&host, "sport = 53", true)?;
-        ensure!(!host.try_weave(&["dns-args"])?.success(), "containers would ask the other program");
+        wait_warning(&host, "sport = 253", true)?;
+        ensure!(!host.try_weave(&["dns-args"])?.success(), "containers would get no answers");
         drop(rival);
         Client::new(pod.ns(), &host)?.wait("web.weave.local", &[pod.address()])?;
-        wait_warning(&host, "sport = 53", false)?;
+        wait_warning(&host, "sport = 253", false)?;
 
         host.stop_agent()?;
         host.launch(&AgentOptions::founder(1, &[]).flag("--no-dns"))?;

@@ -84,6 +84,10 @@ pub enum Expression {
     SetFrameDestination([u8; 6]),
     /// Replaces two bytes at this offset from the transport header. No checksum is updated.
     SetTransportBytes(u32, [u8; 2]),
+    /// Replaces the port at this offset from the UDP header, and updates the checksum if there is one.
+    SetUdpPort(u32, u16),
+    /// Replaces the port at this offset from the TCP header, and updates the checksum.
+    SetTcpPort(u32, u16),
     /// Replaces the packet's mark with the loaded value.
     SetMark,
     /// Replaces the mark of the packet's connection with the loaded value.
@@ -260,6 +264,16 @@ impl Rule {
     /// Replaces two bytes at `offset` from the transport header. No checksum is updated.
     pub fn set_transport_bytes(self, offset: u32, bytes: [u8; 2]) -> Self {
         self.with(Expression::SetTransportBytes(offset, bytes))
+    }
+
+    /// Replaces the port at `offset` from the UDP header. Connection tracking does not learn of it.
+    pub fn set_udp_port(self, offset: u32, port: u16) -> Self {
+        self.with(Expression::SetUdpPort(offset, port))
+    }
+
+    /// Replaces the port at `offset` from the TCP header. Connection tracking does not learn of it.
+    pub fn set_tcp_port(self, offset: u32, port: u16) -> Self {
+        self.with(Expression::SetTcpPort(offset, port))
     }
 
     /// Replaces the bits of `mask` in the packet's mark with those of `value`.

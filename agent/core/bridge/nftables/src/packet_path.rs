@@ -130,6 +130,8 @@ stages! {
         "Counts the connections that have passed for the flow log.";
     TRACE_DELIVERED: Inet TRACE_TABLE "delivered", filter(Input, 10_000),
         "Shows that a traced packet has passed all programs.";
+    TO_DNS_PORT: Inet TABLE "dns_port", filter(Input, i32::MAX - 1),
+        "Gives DNS queries the port at which the agent listens. It is last, so that all other chains see port 53.";
 
     TRACE_FORWARD: Inet TRACE_TABLE "forward", filter(Forward, -10_000),
         "Selects the reply to a masqueraded packet, which has its real destination only now.";
@@ -149,7 +151,7 @@ stages! {
     DNS_HEARTBEATS: Inet POLICY_TABLE "dns_heartbeats", filter(Output, -350),
         "Notes that the agent still reads DNS packets, before another firewall can drop its heartbeat.";
     FROM_NODE: Inet TABLE "output", filter(Output, RAW + 1),
-        "Exempts VXLAN from connection tracking. It follows other programs' exemptions, which the flow log must see.";
+        "Exempts VXLAN from connection tracking, and gives DNS responses port 53 before it. It follows other programs' exemptions, which the flow log must see.";
     DNS_OF_NODE: Inet TABLE "dns_of_node", nat(Output, DSTNAT - 5),
         "Leads the node's queries to its DNS server, before a container that publishes port 53 can get them.";
     TRANSLATE_FOR_NODE: Inet TABLE "translate_for_node", nat(Output, DSTNAT - 4),

@@ -194,6 +194,9 @@ pub const NFTA_PAYLOAD_BASE: u16 = 2;
 pub const NFTA_PAYLOAD_OFFSET: u16 = 3;
 pub const NFTA_PAYLOAD_LEN: u16 = 4;
 pub const NFTA_PAYLOAD_SREG: u16 = 5;
+pub const NFTA_PAYLOAD_CSUM_TYPE: u16 = 6;
+pub const NFTA_PAYLOAD_CSUM_OFFSET: u16 = 7;
+pub const NFTA_PAYLOAD_CSUM_FLAGS: u16 = 8;
 
 pub const NFTA_RT_DREG: u16 = 1;
 pub const NFTA_RT_KEY: u16 = 2;
@@ -300,6 +303,8 @@ pub const NFT_NAT_DNAT: u32 = libc::NFT_NAT_DNAT as u32;
 
 pub const NFT_OBJECT_COUNTER: u32 = 1;
 
+pub const NFT_PAYLOAD_CSUM_INET: u32 = 1;
+pub const NFT_PAYLOAD_L4CSUM_PSEUDOHDR: u32 = 1;
 pub const NFT_PAYLOAD_LL_HEADER: u32 = libc::NFT_PAYLOAD_LL_HEADER as u32;
 pub const NFT_PAYLOAD_NETWORK_HEADER: u32 = libc::NFT_PAYLOAD_NETWORK_HEADER as u32;
 pub const NFT_PAYLOAD_TRANSPORT_HEADER: u32 = libc::NFT_PAYLOAD_TRANSPORT_HEADER as u32;

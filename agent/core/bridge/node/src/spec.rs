@@ -17,6 +17,10 @@ use weave_proto::names::USUAL;
 use weave_proto::routes::Route;
 use weave_proto::{Cidr, Ipv6Range, Names, PeerName};
 
+/// The port at which the agent listens for DNS queries. IANA has assigned it to no service. It is privileged, so that
+/// no user can answer in place of a stopped agent, and no client gets it as its source port.
+pub(crate) const DNS_LISTEN_PORT: u16 = 253;
+
 /// Everything that determines the node's kernel state. Objects of the agent that do not follow from it are removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeSpec {
@@ -110,6 +114,8 @@ pub struct HostOptions {
     pub forward_accept: ForwardAccept,
     /// Whether pods send DNS queries to the node's address.
     pub serves_dns: bool,
+    /// The port at which the agent receives these queries: the result of `firewall::dns_listen_port`.
+    pub dns_port: u16,
     /// The addresses of containers that no interface has, each with the address to which it leads. `None` in Kubernetes, which
     /// needs no rules for them.
     pub translations: Option<BTreeMap<IpAddr, IpAddr>>,
@@ -193,6 +199,7 @@ impl Default for HostOptions {
             forwards_all: true,
             forward_accept: ForwardAccept::Auto,
             serves_dns: false,
+            dns_port: DNS_LISTEN_PORT,
             translations: None,
             control_port: USUAL.control_port,
             tcp_port: None,

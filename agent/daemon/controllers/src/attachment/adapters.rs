@@ -6,7 +6,6 @@
 
 use std::error::Error;
 use std::net::IpAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -65,7 +64,6 @@ pub struct NodeAdapter {
     pub is_ipv6_only: bool,
     pub has_multicast: bool,
     pub dns_domain: Option<String>,
-    pub dns_server: Option<Arc<weave_dns::Server>>,
     pub exposure: watch::Receiver<Exposure>,
     /// Whether the IPv6 range of pods contains Services. New pods then get no IPv6 address.
     pub ipv6_overlaps_services: watch::Receiver<bool>,
@@ -224,8 +222,7 @@ impl PortManager for NodeAdapter {
 
     fn bridge(&self) -> Result<BridgeInfo, PortError> {
         let bridge = self.node.bridge().ok_or(PortError::NoBridge)?;
-        let has_bind_failed = self.dns_server.as_ref().is_some_and(|server| server.has_bind_failed());
-        let is_dns_open = *self.exposure.borrow() != Exposure::Hidden && !has_bind_failed;
+        let is_dns_open = *self.exposure.borrow() != Exposure::Hidden;
         Ok(BridgeInfo {
             name: self.names.bridge.to_owned(),
             index: bridge.bridge_index,

@@ -108,7 +108,7 @@ impl Wiring {
             has_tun: parts.has_tun,
             is_ipv6_only: settings.ipam.ipv6_only,
             ends_multicast,
-            initial_options: derived::host_options(settings, self.tcp_port),
+            initial_options: derived::host_options(settings, self.tcp_port, self.dns_port),
             settings: settings.clone(),
         };
         let handles = NodeHandles {

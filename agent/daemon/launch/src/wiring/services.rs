@@ -62,6 +62,7 @@ impl Wiring {
             services: services.clone(),
             nodes,
             network,
+            port: self.dns_port,
         };
         let zone = Zone { domain: settings.network.dns_domain.clone(), ttl: settings.dns.dns_ttl };
         let resolv_conf = settings.dns.resolv_conf.clone();

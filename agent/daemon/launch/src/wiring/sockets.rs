@@ -31,7 +31,6 @@ pub(super) struct ContainerParts {
     pub(super) follower: FollowerParts,
     /// `None` without a DNS server.
     pub(super) dns_services: Option<ServiceRegistry>,
-    pub(super) dns_server: Option<Arc<weave_dns::Server>>,
 }
 
 impl Wiring {
@@ -109,12 +108,11 @@ impl Wiring {
         parts: ContainerParts,
         traffic: &TrafficHandles,
     ) -> Result<()> {
-        let ContainerParts { policy_sources, follower, dns_services, dns_server } = parts;
+        let ContainerParts { policy_sources, follower, dns_services } = parts;
         let mut node = self.node_adapter(settings, traffic)?;
         let (identity_updates, identity_requests) =
             ContainerUpdates::new("the agent cannot list its containers");
         node.identity_updates = Some(identity_updates);
-        node.dns_server = dns_server;
         node.is_compared = self.spawn_peer_policies(policy_sources.folder.as_ref());
 
         let (policy_updates, requests) = ContainerUpdates::new("the network policies are not in force yet");
@@ -172,7 +170,6 @@ impl Wiring {
             is_ipv6_only: settings.ipam.ipv6_only,
             has_multicast: settings.network.multicast,
             dns_domain: derived::dns_domain(settings),
-            dns_server: None,
             exposure: self.exposure.subscribe(),
             ipv6_overlaps_services: self.ipv6_overlaps_services.subscribe(),
         })

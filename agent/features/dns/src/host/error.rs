@@ -6,9 +6,9 @@ use std::path::PathBuf;
 
 use weave_kernel::names::VXLAN;
 
+use crate::RESOLV_CONF;
 use crate::client::HOST_ADDRESS;
 use crate::domain::Domain;
-use crate::{PORT, RESOLV_CONF};
 
 /// A failure of `--host-dns`. It becomes a warning in the status.
 #[derive(Debug, thiserror::Error)]
@@ -16,9 +16,9 @@ pub(super) enum HostDnsError {
     #[error("--host-dns has no effect with --no-dns or in Kubernetes; remove it")]
     NoServer,
     #[error(
-        "cannot listen on {HOST_ADDRESS} port {PORT}: {0}; `ss -tulpn sport = 53` shows who uses the port"
+        "cannot listen on {HOST_ADDRESS} port {port}: {error}; `ss -tulpn sport = {port}` shows who uses the port"
     )]
-    Listen(io::Error),
+    Listen { port: u16, error: io::Error },
     #[error("cannot read {RESOLV_CONF}: {0}")]
     ReadFile(io::Error),
     #[error("cannot change {RESOLV_CONF}: {0}")]

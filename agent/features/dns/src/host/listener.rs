@@ -51,11 +51,12 @@ pub(super) struct Sockets {
     tcp: TcpListener,
 }
 
-/// Opens the listener's sockets.
-pub(super) async fn bind() -> Result<Sockets, HostDnsError> {
-    let address = (HOST_ADDRESS, PORT);
-    let udp = UdpSocket::bind(address).await.map_err(HostDnsError::Listen)?;
-    let tcp = TcpListener::bind(address).await.map_err(HostDnsError::Listen)?;
+/// Opens the listener's sockets. The node's firewall leads the queries for port 53 to `port`.
+pub(super) async fn bind(port: u16) -> Result<Sockets, HostDnsError> {
+    let address = (HOST_ADDRESS, port);
+    let failed = |error| HostDnsError::Listen { port, error };
+    let udp = UdpSocket::bind(address).await.map_err(failed)?;
+    let tcp = TcpListener::bind(address).await.map_err(failed)?;
     Ok(Sockets { udp, tcp })
 }
 

@@ -115,7 +115,7 @@ impl HostDns {
 
     async fn open_listener(&self) -> Result<(Arc<Listener>, Sockets), HostDnsError> {
         let server = self.server.as_ref().ok_or(HostDnsError::NoServer)?;
-        let sockets = listener::bind().await?;
+        let sockets = listener::bind(server.port()).await?;
         Ok((Listener::new(Arc::clone(server), self.domain.clone()), sockets))
     }
 

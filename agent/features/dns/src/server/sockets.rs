@@ -8,8 +8,6 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use tokio::net::{TcpListener, UdpSocket};
 use weave_reporting::notes::HOW_TO_SET;
 
-use crate::PORT;
-
 /// The value of `SO_REUSEADDR`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum AddressUse {
@@ -53,13 +51,14 @@ pub(super) fn bind_for_client(shared: &UdpSocket, client: IpAddr) -> io::Result<
 }
 
 /// Returns the warning for an error of [`bind`], with the fix if one is known.
-pub(super) fn bind_warning(address: IpAddr, error: &io::Error) -> String {
+pub(super) fn bind_warning(address: SocketAddr, error: &io::Error) -> String {
+    let (address, port) = (address.ip(), address.port());
     let problem =
-        format!("containers of this node find no names: cannot listen on {address} port {PORT}: {error}");
+        format!("containers of this node find no names: cannot listen on {address} port {port}: {error}");
     let fix = if error.kind() == io::ErrorKind::PermissionDenied {
-        "give the agent the capability NET_BIND_SERVICE"
+        "give the agent the capability NET_BIND_SERVICE".to_owned()
     } else if error.kind() == io::ErrorKind::AddrInUse {
-        "let the program that `ss -tulpn sport = 53` shows listen only at other addresses"
+        format!("let the program that `ss -tulpn sport = {port}` shows listen only at other addresses")
     } else {
         return problem;
     };
@@ -72,9 +71,9 @@ mod tests {
 
     #[test]
     fn only_a_port_in_use_blames_another_program() {
-        let warning = |kind: io::ErrorKind| bind_warning([10, 32, 0, 1].into(), &kind.into());
+        let warning = |kind: io::ErrorKind| bind_warning(([10, 32, 0, 1], 253).into(), &kind.into());
         assert!(warning(io::ErrorKind::AddrInUse).contains("ss -tulpn"));
         assert!(warning(io::ErrorKind::PermissionDenied).contains("NET_BIND_SERVICE"));
-        assert!(warning(io::ErrorKind::OutOfMemory).ends_with("port 53: out of memory"));
+        assert!(warning(io::ErrorKind::OutOfMemory).ends_with("port 253: out of memory"));
     }
 }

@@ -252,7 +252,12 @@ impl ContainerHost {
         for address in fourth_column(&addresses) {
             let address: Ipv4Addr = address.split('/').next().context("no address")?.parse()?;
             for listener in fourth_column(&listeners) {
-                targets.insert((address, listener.rsplit(':').next().context("no port")?.parse()?).into());
+                let port = listener.rsplit(':').next().context("no port")?.parse()?;
+                targets.insert((address, port).into());
+                // The agent's rules lead port 53 to this listener.
+                if port == 253 {
+                    targets.insert((address, 53).into());
+                }
             }
         }
 

@@ -95,9 +95,8 @@ fn timed_node_finds_names_through_resolv_conf() {
 
         node.run("echo nameserver 127.0.0.1 > /etc/resolv.conf")?;
         wait_for_warning(&node, "`server=/weave.local/127.0.67.83`")?;
-        node.run(
-            "dnsmasq -C /dev/null -R -z -a 127.0.0.1 --server=198.51.100.2 --server=/weave.local/127.0.67.83",
-        )?;
+        // As by default, dnsmasq binds port 53 of all addresses.
+        node.run("dnsmasq -C /dev/null -R --server=198.51.100.2 --server=/weave.local/127.0.67.83")?;
         wait_for_names(&node, "the advice for dnsmasq")?;
 
         node.run(RENEW_LEASE)?;

@@ -17,6 +17,11 @@ const MSS_OFFSET: u32 = 2;
 const MSS_LEN: u32 = 2;
 /// The revision of the target NFQUEUE that takes a `struct xt_NFQ_info_v3`.
 const NFQUEUE_REVISION: u32 = 3;
+/// The attributes that update the checksum of TCP, which is at the offset 16.
+const TCP_CHECKSUM: &[(u16, u32)] =
+    &[(NFTA_PAYLOAD_CSUM_TYPE, NFT_PAYLOAD_CSUM_INET), (NFTA_PAYLOAD_CSUM_OFFSET, 16)];
+/// The same for UDP. Only this form keeps the value 0, which means that the datagram has no checksum.
+const UDP_CHECKSUM: &[(u16, u32)] = &[(NFTA_PAYLOAD_CSUM_FLAGS, NFT_PAYLOAD_L4CSUM_PSEUDOHDR)];
 
 impl Expression {
     pub(crate) fn encode(&self, list: &mut Message) {
@@ -37,8 +42,16 @@ impl Expression {
                 data.number(NFTA_LIMIT_BURST, *burst);
                 data.number(NFTA_LIMIT_FLAGS, NFT_LIMIT_F_INV);
             }),
-            Self::SetFrameDestination(mac) => set_payload(list, Layer::Link, 0, mac),
-            Self::SetTransportBytes(offset, bytes) => set_payload(list, Layer::Transport, *offset, bytes),
+            Self::SetFrameDestination(mac) => set_payload(list, Layer::Link, 0, mac, &[]),
+            Self::SetTransportBytes(offset, bytes) => {
+                set_payload(list, Layer::Transport, *offset, bytes, &[])
+            }
+            Self::SetUdpPort(offset, port) => {
+                set_payload(list, Layer::Transport, *offset, &port.to_be_bytes(), UDP_CHECKSUM)
+            }
+            Self::SetTcpPort(offset, port) => {
+                set_payload(list, Layer::Transport, *offset, &port.to_be_bytes(), TCP_CHECKSUM)
+            }
             Self::SetMark => append(list, "meta", |data| {
                 data.number(NFTA_META_KEY, NFT_META_MARK);
                 data.number(NFTA_META_SREG, FIRST_REGISTER);
@@ -193,13 +206,16 @@ fn clamp_mss(list: &mut Message) {
     });
 }
 
-fn set_payload(list: &mut Message, layer: Layer, offset: u32, bytes: &[u8]) {
+fn set_payload(list: &mut Message, layer: Layer, offset: u32, bytes: &[u8], checksum: &[(u16, u32)]) {
     load_constant(list, Register::FIRST, bytes);
     append(list, "payload", |data| {
         data.number(NFTA_PAYLOAD_BASE, layer as u32);
         data.number(NFTA_PAYLOAD_OFFSET, offset);
         data.number(NFTA_PAYLOAD_LEN, bytes.len() as u32);
         data.number(NFTA_PAYLOAD_SREG, FIRST_REGISTER);
+        for &(attribute, value) in checksum {
+            data.number(attribute, value);
+        }
     });
 }
 

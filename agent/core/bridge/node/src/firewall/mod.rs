@@ -56,7 +56,7 @@ pub use port_probe::probe_ports;
 pub(crate) use received::VxlanTraffic;
 pub(crate) use refusal::refused_sources;
 pub use refusal::{Refusal, RefusedSources};
-pub use render::{FIRST_CLIENT_PORT, FLOW_REQUESTS};
+pub use render::{FIRST_CLIENT_PORT, FLOW_REQUESTS, dns_listen_port};
 pub(crate) use ruleset::{
     Change, ObservedRuleset, Ruleset, element_additions, element_removals, removals_unless_replaced,
     replacement_or_additions,

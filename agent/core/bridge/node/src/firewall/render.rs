@@ -29,6 +29,7 @@ mod translations;
 
 use weave_nftables::{Chain, IpFamily, Table, TableFamily};
 
+pub use self::dns::dns_listen_port;
 pub use self::flow_log::{FIRST_CLIENT_PORT, FLOW_REQUESTS};
 pub(crate) use self::inputs::SkeletonInputs;
 use super::drop_reason::DropReason;

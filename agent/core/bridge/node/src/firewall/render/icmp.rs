@@ -32,7 +32,7 @@ const ICMPV6: [u8; 1] = [IPPROTO_ICMPV6];
 const TCP: [u8; 1] = [IPPROTO_TCP];
 
 // Types of ICMP errors (RFC 792), with their names from linux/icmp.h.
-const ICMP_DEST_UNREACH: u8 = 3;
+pub(super) const ICMP_DEST_UNREACH: u8 = 3;
 const ICMP_SOURCE_QUENCH: u8 = 4;
 const ICMP_TIME_EXCEEDED: u8 = 11;
 const ICMP_PARAMETERPROB: u8 = 12;
@@ -43,10 +43,10 @@ const RELATED: [u8; 4] = 4_u32.to_ne_bytes();
 /// The bit that is set in all types of ICMPv6 except errors.
 const INFORMATIONAL: [u8; 1] = [0x80];
 
-const TYPE_AND_CODE: Field = Field::payload(Layer::Transport, 0, 2);
+pub(super) const TYPE_AND_CODE: Field = Field::payload(Layer::Transport, 0, 2);
 const MTU: Field = Field::payload(Layer::Transport, 4, 4);
 /// Where the quoted packet starts: after the header of ICMP or ICMPv6.
-const QUOTE_AT: u32 = 8;
+pub(super) const QUOTE_AT: u32 = 8;
 const QUOTED_DESTINATION: Field = Field::payload(Layer::Transport, QUOTE_AT + 16, 4);
 const QUOTED_NEXT_HEADER: Field = Field::payload(Layer::Transport, QUOTE_AT + 6, 1);
 const QUOTED_DESTINATION6: Field = Field::payload(Layer::Transport, QUOTE_AT + 24, 16);

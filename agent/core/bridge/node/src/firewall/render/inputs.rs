@@ -2,7 +2,7 @@
 //! families.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::num::NonZeroU32;
 
 use weave_kernel::names::Mac;
@@ -26,7 +26,7 @@ pub(crate) struct SkeletonInputs {
     /// The node's overlay address.
     pub address: Option<IpAddr>,
     /// Where the agent's DNS server listens, if it has one.
-    pub dns_server: Option<IpAddr>,
+    pub dns_server: Option<SocketAddr>,
     /// Whether containers can have addresses without an interface.
     pub has_translations: bool,
     /// The IPv6 addresses that belong to the mesh's range, if pods have IPv6.
@@ -98,12 +98,13 @@ impl PodFamily {
 impl SkeletonInputs {
     /// Takes the inputs from a spec.
     pub(crate) fn new(spec: &NodeSpec) -> Self {
+        let dns_address = if spec.options.serves_dns { spec.address } else { None };
         Self {
             names: spec.options.names,
             mac: spec.bridge_mac,
             mesh_range: spec.mesh_range,
             address: spec.address,
-            dns_server: if spec.options.serves_dns { spec.address } else { None },
+            dns_server: dns_address.map(|address| (address, spec.options.dns_port).into()),
             has_translations: spec.options.translations.is_some(),
             ipv6: spec.options.ipv6,
             no_masquerade: spec.options.no_masquerade.clone(),

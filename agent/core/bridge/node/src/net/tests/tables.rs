@@ -3,6 +3,10 @@
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use rustix::io::Errno;
 use weave_kernel::{Netlink, errno};
+use weave_nftables::uapi::{
+    NFT_PAYLOAD_CSUM_INET, NFT_PAYLOAD_L4CSUM_PSEUDOHDR, NFTA_PAYLOAD_CSUM_FLAGS, NFTA_PAYLOAD_CSUM_OFFSET,
+    NFTA_PAYLOAD_CSUM_TYPE,
+};
 use weave_nftables::{Batch, Object, TableFamily, attributes, kind};
 
 use crate::firewall::{self, ObservedRuleset, observe};
@@ -33,6 +37,26 @@ fn description(object: &Object) -> (String, Vec<(u16, Vec<u8>)>) {
     (object.to_string(), described)
 }
 
+/// Returns the object with the checksum update that nft 1.1 and the agent use when they write a UDP port. That of
+/// nft 1.0 would damage a datagram without a checksum.
+fn with_recent_udp_checksum(object: &Object) -> Object {
+    let encode = |values: [u32; 3]| {
+        let kinds = [NFTA_PAYLOAD_CSUM_TYPE, NFTA_PAYLOAD_CSUM_OFFSET, NFTA_PAYLOAD_CSUM_FLAGS];
+        let mut bytes = Vec::new();
+        for (kind, value) in kinds.into_iter().zip(values) {
+            bytes.extend([8, kind].map(u16::to_ne_bytes).concat());
+            bytes.extend(value.to_be_bytes());
+        }
+        bytes
+    };
+    let (old, recent) = (encode([NFT_PAYLOAD_CSUM_INET, 6, 0]), encode([0, 0, NFT_PAYLOAD_L4CSUM_PSEUDOHDR]));
+    let mut object = object.clone();
+    if let Some(start) = object.attributes.windows(old.len()).position(|bytes| bytes == old) {
+        object.attributes[start..start + old.len()].copy_from_slice(&recent);
+    }
+    object
+}
+
 #[test]
 #[ignore = "needs root: make test"]
 fn tables_are_identical_to_those_of_the_golden_file() {
@@ -55,7 +79,7 @@ fn tables_are_identical_to_those_of_the_golden_file() {
         let is_own = mesh_range == "10.32.0.0/12";
         let [ours, theirs] = [&by_us, &by_nft].map(|tables| {
             let objects = tables.objects.iter().filter(|object| is_own || object.name() != "from_tunnel");
-            objects.map(description).collect::<Vec<_>>()
+            objects.map(|object| description(&with_recent_udp_checksum(object))).collect::<Vec<_>>()
         });
         for (number, (ours, theirs)) in ours.iter().zip(&theirs).enumerate() {
             assert_eq!(ours, theirs, "object {number}");
