@@ -9,7 +9,7 @@ use std::net::Ipv4Addr;
 use tokio::task::spawn_blocking;
 use weave_node::firewall::advice::Blockage;
 use weave_node::firewall::arrival_probe::ArrivalProbe;
-use weave_node::net::{FirewallSnapshot, NodeNetwork};
+use weave_node::net::{FirewallSnapshot, LOSS_CONFIRMATION_DELAY, NodeNetwork};
 use weave_proto::Ipv6Range;
 use weave_proto::peer::check::{FirewallCheck, FirewallDrop};
 
@@ -23,7 +23,12 @@ impl FirewallTest {
     /// Tests the packets of this node's pods, and starts to count those of peers. `None` if the node cannot
     /// test.
     pub(super) async fn start(node: &NodeNetwork, ipv6: Option<Ipv6Range>) -> Option<Self> {
-        let snapshot = node.probe_firewalls().await?;
+        let mut snapshot = node.probe_firewalls().await;
+        if snapshot.is_none() {
+            tokio::time::sleep(LOSS_CONFIRMATION_DELAY).await;
+            snapshot = node.probe_firewalls().await;
+        }
+        let snapshot = snapshot?;
         let arrivals = match snapshot.test_address {
             Some(address) => Some(probe_step(move || ArrivalProbe::start(address, ipv6)).await?),
             None => None,
@@ -36,12 +41,15 @@ impl FirewallTest {
         self.snapshot.test_address
     }
 
-    /// Returns the result. `None` if the kernel's counters cannot be read.
-    pub(super) async fn finish(mut self) -> Option<FirewallCheck> {
+    /// Returns the result, and adds the drops of peers' packets to the node's status. `None` if the kernel's counters
+    /// cannot be read.
+    pub(super) async fn finish(mut self, node: &NodeNetwork) -> Option<FirewallCheck> {
         if let Some(arrivals) = self.arrivals {
-            let dropped_families = probe_step(|| arrivals.finish()).await?;
-            for family in dropped_families {
-                self.snapshot.add_dropped_arrival(family);
+            for (family, hook) in probe_step(|| arrivals.finish()).await? {
+                if let Some(blockage) = self.snapshot.explain_dropped_arrival(family, hook) {
+                    node.report_dropped_arrival(blockage.clone()).await.ok()?;
+                    self.snapshot.blockages.push(blockage);
+                }
             }
         }
 

@@ -166,7 +166,7 @@ impl Checker {
         let limited = limited_paths(&targets, &findings);
 
         let firewall = match firewall {
-            Some(test) => test.finish().await,
+            Some(test) => test.finish(&self.node).await,
             None => None,
         };
         let tested = targets.iter().filter(|target| target.address.is_some()).count();

@@ -131,8 +131,8 @@ fn dropping_chains<'a>(
     match probe_ports(device, node.ports().into_iter().flatten()) {
         Ok(Verdict::Passed) => Vec::new(),
         // No chain's policy explains the drop, so a rule in any of the suspects has caused it.
-        Ok(Verdict::Dropped) if by_default.is_empty() => suspects.to_vec(),
-        Ok(Verdict::Dropped | Verdict::Lost) => by_default,
+        Ok(Verdict::Dropped(_)) if by_default.is_empty() => suspects.to_vec(),
+        Ok(Verdict::Dropped(_) | Verdict::Lost) => by_default,
         Err(error) => {
             tracing::debug!(%error, device, "cannot probe the agent's ports");
             by_default

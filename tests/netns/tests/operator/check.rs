@@ -108,6 +108,21 @@ fn check_names_the_node_that_forwards_in_one_direction_only() {
                 b.run(&format!("{program} -F FORWARD"))?;
             }
         }
+        // Only the test packets of the other node reveal this rule.
+        b.run("iptables -t raw -A PREROUTING -i weave-vx -m addrtype ! --dst-type LOCAL -j DROP")?;
+        let (code, output) = check(a, &[])?;
+        ensure!(code == Some(1), "{output}");
+        ensure_row(&output, &["FAILED b ", "its firewall drops", "raw PREROUTING"])?;
+        eventually("the status has the drop", || {
+            let status = pair.hosts[1].status(&[])?.to_string();
+            ensure!(status.contains("in the chain ip raw PREROUTING"), "{status}");
+            Ok(())
+        })?;
+        b.run("iptables -t raw -R PREROUTING 1 -m rpfilter --validmark --invert -j DROP")?;
+        let (code, output) = check(a, &[])?;
+        ensure!(code == Some(1), "{output}");
+        ensure_row(&output, &["FAILED b ", "raw PREROUTING", "strict reverse-path rule", "--loose"])?;
+
         let tables = b.run("nft list tables")?;
         ensure!(!tables.contains("weave_check"), "{tables}");
         Ok(())

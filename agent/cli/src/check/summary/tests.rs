@@ -46,6 +46,7 @@ fn node_that_has_not_tested_its_firewall_is_named() {
         summary.is_ok() && summary.to_string().contains("The agents of node2 could not test"),
         "{summary}"
     );
+    assert!(summary.to_string().ends_with("it is unknown whether pods can use them.\n"), "{summary}");
 }
 
 fn unreachable(number: u8) -> (u8, Failure) {

@@ -87,6 +87,9 @@ impl Summary {
     fn verdict(&self, worst: Option<Severity>) -> &'static str {
         match worst {
             Some(Severity::Error) => "The check has failed.",
+            _ if self.reports().any(|(_, report)| report.firewall.is_none()) => {
+                "The paths between the nodes work, but it is unknown whether pods can use them."
+            }
             _ if self.has_pair_without_tcp() => {
                 "Pings pass, but TCP is untested between some nodes. For a full test, let their firewalls \
                  accept TCP from the pod CIDR."
@@ -114,8 +117,8 @@ impl Summary {
         if !untested.is_empty() {
             writeln!(
                 f,
-                "The agents of {} could not test whether a firewall drops packets of pods: `weave status` \
-                 there says why.",
+                "The agents of {} could not test whether a firewall drops packets of pods: check again, or test \
+                 two pods with `weave trace`.",
                 self.label_list(&untested)
             )?;
         }

@@ -88,6 +88,8 @@ stages! {
 
     TRACE_ARRIVING: Inet TRACE_TABLE "prerouting", filter(Prerouting, -10_000),
         "Selects the packet of `weave trace` before all other programs, whose priorities lie between -450 and 300.";
+    PROBE_ARRIVING: Inet PROBE_TABLE "early_prerouting", filter(Prerouting, -500),
+        "Counts test packets before other firewalls.";
     FROM_EXIT_NODES: Inet ROUTES_TABLE "arrive", filter(Prerouting, RAW - 1),
         "Marks packets from tunnels that have an outside address, so that the next chain accepts them.";
     SOURCE_CHECK: Inet TABLE "prerouting", filter(Prerouting, RAW),
@@ -104,6 +106,8 @@ stages! {
         "The same in Kubernetes, after kube-proxy, so that a Service keeps its port.";
     CHOOSE_ROUTE: Inet ROUTES_TABLE "classify", filter(Prerouting, DSTNAT + 20),
         "Marks packets for their exit node. It follows DNAT, so that it sees the real destination.";
+    PROBE_ARRIVED: Inet PROBE_TABLE "late_prerouting", filter(Prerouting, i32::MAX - 3),
+        "Counts test packets after other firewalls.";
     CLOSED_NODE: Inet TABLE "no_gateway", filter(Prerouting, i32::MAX - 2),
         "Drops what other hosts route to the pod CIDR, except to published ports and Services, and marks what it admits. \
          A gateway drops only what is for a port of a node. It is late, so that no other program sees or changes that mark.";
@@ -112,7 +116,7 @@ stages! {
 
     TRACE_INPUT: Inet TRACE_TABLE "input", filter(Input, -10_000),
         "Selects the reply to a masqueraded packet, which has its real destination only now.";
-    PROBE_INPUT: Inet PROBE_TABLE "early", filter(Input, -500),
+    PROBE_INPUT: Inet PROBE_TABLE "early_input", filter(Input, -500),
         "Counts test packets before other firewalls.";
     POLICIES_TO_NODE: Inet POLICY_TABLE "input", filter(Input, -450),
         "Clears the mark of the policies before other programs see it, and applies them to broadcasts for the node.";
@@ -120,7 +124,7 @@ stages! {
         "Drops a new IPv6 pod CIDR until the policies cover it.";
     OWN_PROGRAMS: Inet TABLE "own_programs", filter(Input, SRCNAT - 30),
         "Closes a host's own programs to the containers of other nodes, until `weave expose`. It precedes the flow log.";
-    PROBE_DELIVERED: Inet PROBE_TABLE "late", filter(Input, SRCNAT - 1),
+    PROBE_DELIVERED: Inet PROBE_TABLE "late_input", filter(Input, SRCNAT - 1),
         "Counts and drops test packets after other firewalls, and before the flow log would count them.";
     POLICIES_OF_LOCAL_SERVERS: Inet POLICY_TABLE "local_servers", nat(Input, SRCNAT - 25),
         "Applies egress policies to connections to the node. It follows IPVS, which chooses a Service's backend at priority 99.";
@@ -135,7 +139,7 @@ stages! {
 
     TRACE_FORWARD: Inet TRACE_TABLE "forward", filter(Forward, -10_000),
         "Selects the reply to a masqueraded packet, which has its real destination only now.";
-    PROBE_FORWARD: Inet PROBE_TABLE "early", filter(Forward, -500),
+    PROBE_FORWARD: Inet PROBE_TABLE "early_forward", filter(Forward, -500),
         "Counts test packets before other firewalls.";
     CLOSED_NODE_FORWARD: Inet TABLE "clear_mark", filter(Forward, -460),
         "Clears the mark of a closed node before other programs see it.";
@@ -145,6 +149,8 @@ stages! {
         "Drops what the host forwards only because pods need forwarding, before other firewalls can see it.";
     UNCOVERED_IPV6_FORWARD: Inet POLICY_TABLE "closed_forward", filter(Forward, 0),
         "Drops a new IPv6 pod CIDR until the policies cover it.";
+    PROBE_FORWARDED: Inet PROBE_TABLE "late_forward", filter(Forward, i32::MAX - 3),
+        "Counts test packets after other firewalls, and drops those to other networks.";
 
     TRACE_OUTPUT: Inet TRACE_TABLE "output", filter(Output, -10_000),
         "Selects a traced packet that the node sends.";
@@ -163,8 +169,8 @@ stages! {
     POLICIES_AFTER_IPVS: Inet POLICY_TABLE "output", filter(Output, i32::MAX - 1),
         "Applies the policies of both ends to the packets that IPVS passes on, which skip the hook `forward`.";
 
-    PROBE_FORWARDED: Inet PROBE_TABLE "late", filter(Postrouting, -500),
-        "Counts and drops test packets that other firewalls have forwarded.";
+    PROBE_LEAVING: Inet PROBE_TABLE "early_postrouting", filter(Postrouting, -500),
+        "Counts test packets before other firewalls.";
     TO_EXIT_NODES: Inet ROUTES_TABLE "leave", filter(Postrouting, RAW - 1),
         "Drops routed packets that would leave outside a tunnel, and clears the mark, which VXLAN would inherit. \
          On an exit node, it keeps the packets for a lost network from the default gateway.";
@@ -188,6 +194,8 @@ stages! {
         "Shows DNS answers to the agent, after their source is again the address that the pod has asked.";
     TRACE_LEFT: Inet TRACE_TABLE "left", filter(Postrouting, 10_000),
         "Shows that a traced packet has passed all programs.";
+    PROBE_LEFT: Inet PROBE_TABLE "late_postrouting", filter(Postrouting, i32::MAX - 3),
+        "Counts and drops test packets after other firewalls, and before connection tracking would keep an entry for them.";
 }
 
 /// Bits of a mark.

@@ -11,10 +11,10 @@ use crate::object::{Object, TABLE_NAME, kind};
 use crate::set::Set;
 use crate::uapi::{
     NF_ACCEPT, NF_INET_FORWARD, NF_INET_LOCAL_IN, NF_INET_LOCAL_OUT, NF_INET_POST_ROUTING,
-    NF_INET_PRE_ROUTING, NFPROTO_BRIDGE, NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, NFT_OBJECT_COUNTER,
-    NFTA_CHAIN_HOOK, NFTA_CHAIN_NAME, NFTA_CHAIN_POLICY, NFTA_CHAIN_TYPE, NFTA_HOOK_HOOKNUM,
-    NFTA_HOOK_PRIORITY, NFTA_OBJ_NAME, NFTA_OBJ_TYPE, NFTA_RULE_CHAIN, NFTA_RULE_EXPRESSIONS,
-    NFTA_RULE_USERDATA, NFTA_SET_NAME, NFTA_TABLE_FLAGS,
+    NF_INET_PRE_ROUTING, NFPROTO_BRIDGE, NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, NFPROTO_NETDEV,
+    NFT_OBJECT_COUNTER, NFTA_CHAIN_HOOK, NFTA_CHAIN_NAME, NFTA_CHAIN_POLICY, NFTA_CHAIN_TYPE,
+    NFTA_HOOK_HOOKNUM, NFTA_HOOK_PRIORITY, NFTA_OBJ_NAME, NFTA_OBJ_TYPE, NFTA_RULE_CHAIN,
+    NFTA_RULE_EXPRESSIONS, NFTA_RULE_USERDATA, NFTA_SET_NAME, NFTA_TABLE_FLAGS,
 };
 
 /// Which packets a table sees.
@@ -28,6 +28,8 @@ pub enum TableFamily {
     Ipv6,
     /// Frames on a bridge.
     Bridge,
+    /// Frames that one device receives or sends.
+    Netdev,
 }
 
 impl From<IpFamily> for TableFamily {
@@ -47,6 +49,7 @@ impl TableFamily {
             Self::Ipv4 => "ip",
             Self::Ipv6 => "ip6",
             Self::Bridge => "bridge",
+            Self::Netdev => "netdev",
         }
     }
 
@@ -57,6 +60,7 @@ impl TableFamily {
             Self::Ipv4 => NFPROTO_IPV4,
             Self::Ipv6 => NFPROTO_IPV6,
             Self::Bridge => NFPROTO_BRIDGE,
+            Self::Netdev => NFPROTO_NETDEV,
         }
     }
 }

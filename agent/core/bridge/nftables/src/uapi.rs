@@ -43,6 +43,7 @@ pub const NF_INET_LOCAL_IN: u32 = libc::NF_INET_LOCAL_IN as u32;
 pub const NF_INET_FORWARD: u32 = libc::NF_INET_FORWARD as u32;
 pub const NF_INET_LOCAL_OUT: u32 = libc::NF_INET_LOCAL_OUT as u32;
 pub const NF_INET_POST_ROUTING: u32 = libc::NF_INET_POST_ROUTING as u32;
+pub const NF_INET_INGRESS: u32 = 5;
 
 // linux/netfilter_ipv4.h
 pub const NF_IP_PRI_RAW: i32 = libc::NF_IP_PRI_RAW;

@@ -327,7 +327,7 @@ fn remove_nft(netfilter: &Netlink, family: IpFamily) -> io::Result<Option<String
 
 /// Returns the accept rules that `iptables-legacy` lists, as arguments for their deletion.
 fn removable_legacy_rules(family: IpFamily) -> Vec<String> {
-    if !iptables_legacy::has_filter_table(family) {
+    if !iptables_legacy::tables(family).iter().any(|table| table == IPTABLES_TABLE) {
         return Vec::new();
     }
     let listed = match run(legacy_program(family), Operation::ListChain(IPTABLES_FORWARD)) {

@@ -10,8 +10,14 @@ use std::ops::RangeInclusive;
 
 use weave_proto::{Cidr, Names};
 
-use super::foreign::{ForeignChain, Manager};
+use super::foreign::{FilterHook, ForeignChain, Manager};
 use super::programs::DOCKER_USER;
+
+const LOOSEN_REVERSE_PATH: &str = "a strict reverse-path rule denies them, because pods send by the bridge and receive by \
+     their own ports. Make it loose: add --loose to iptables' match rpfilter, or remove \". iif\" from nftables' \"fib saddr\". On \
+     NixOS, set networking.firewall.checkReversePath = \"loose\"";
+const FIND_OTHER_FILTER: &str =
+    "look for the rule with `ip rule`, `tc filter show` and `ebtables-legacy -L`, and exempt pods from it";
 
 /// A kind of packets that pods send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -35,10 +41,21 @@ pub struct Blockage {
     pub range: Cidr,
     /// The names of the agent's devices.
     pub names: &'static Names,
-    /// The chains of which one drops the packets.
+    /// Where the packets end.
+    pub hook: FilterHook,
+    /// The chains of which one drops the packets. Empty if the agent knows none that can.
     pub suspects: Vec<ForeignChain>,
-    /// The operator's rule that drops the packets, if it is known.
-    pub denial: Option<Denial>,
+    /// `None` if the rule that drops the packets is unknown.
+    pub cause: Option<Cause>,
+}
+
+/// The rule that drops packets.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Cause {
+    /// One of the operator's rules in the chain FORWARD, or in a chain that it leads to.
+    Denial(Denial),
+    /// A rule that demands that the route back leads to the input device (docs/adr/0011).
+    StrictReversePath,
 }
 
 /// A rule of iptables that denies packets.
@@ -68,14 +85,20 @@ impl Blockage {
             Traffic::ToOutside => format!("forwarded {family}packets from pods to other networks"),
             Traffic::Dns => "DNS queries of pods to the agent".to_owned(),
         };
+        if self.suspects.is_empty() {
+            return format!("{packets}, but not in a chain that the agent can read");
+        }
         let suspects: Vec<_> = self.suspects.iter().map(ToString::to_string).collect();
         format!("{packets}, in the chain {}", suspects.join(" or "))
     }
 
     /// Says what helps. Commands are in backticks.
     pub fn remedy(&self) -> String {
-        if let Some(denial) = &self.denial {
-            return self.exemption(denial);
+        match &self.cause {
+            Some(Cause::Denial(denial)) => return self.exemption(denial),
+            Some(Cause::StrictReversePath) => return LOOSEN_REVERSE_PATH.to_owned(),
+            None if self.suspects.is_empty() => return FIND_OTHER_FILTER.to_owned(),
+            None => {}
         }
         let range = self.range;
         let mut text = match self.traffic {
@@ -90,6 +113,10 @@ impl Blockage {
             Traffic::Dns => format!("accept UDP and TCP from {range} to port 53 there"),
         };
 
+        // The commands of these programs do not change their chains in other hooks.
+        if !matches!(self.hook, FilterHook::Forward | FilterHook::Input) {
+            return text;
+        }
         let managers: BTreeSet<_> = self.suspects.iter().filter_map(ForeignChain::manager).collect();
         for manager in managers {
             text += &match manager {

@@ -13,6 +13,7 @@ use weave_nftables::{Field, IpFamily};
 use weave_proto::Ipv6Range;
 
 use super::elements::TUNNEL_PREFIX;
+use super::foreign::FilterHook;
 use super::hook_counters::{CHECK_TABLE, HookCounters, HookTest, PAYLOAD, PROTOCOL, Verdict, packets_to};
 
 /// Counts the test packets of peers until it is dropped.
@@ -30,18 +31,16 @@ impl ArrivalProbe {
         HookCounters::new(CHECK_TABLE, tests).map(Self)
     }
 
-    /// Returns the families in which a packet was dropped.
+    /// Returns the families in which a packet was dropped, each with the hook.
     ///
     /// # Errors
     /// Returns an error if the counters cannot be read.
-    pub fn finish(self) -> io::Result<Vec<IpFamily>> {
-        let [ipv4, ipv6] = self.0.verdicts()?;
+    pub fn finish(self) -> io::Result<Vec<(IpFamily, FilterHook)>> {
         let mut dropped = Vec::new();
-        if ipv4 == Verdict::Dropped {
-            dropped.push(IpFamily::V4);
-        }
-        if ipv6 == Verdict::Dropped {
-            dropped.push(IpFamily::V6);
+        for (family, verdict) in [IpFamily::V4, IpFamily::V6].into_iter().zip(self.0.verdicts()?) {
+            if let Verdict::Dropped(hook) = verdict {
+                dropped.push((family, hook));
+            }
         }
         Ok(dropped)
     }
@@ -49,7 +48,7 @@ impl ArrivalProbe {
 
 /// Returns the test for packets to `address` that arrive by a tunnel device.
 fn arrival_test(address: IpAddr) -> HookTest {
-    HookTest::Forward(packets_to(address, PROTOCOL).has_prefix(Field::INPUT_NAME, TUNNEL_PREFIX))
+    HookTest::ToPod(packets_to(address, PROTOCOL).has_prefix(Field::INPUT_NAME, TUNNEL_PREFIX))
 }
 
 /// Sends a test packet from this node's overlay address to an address of a peer, and another one between

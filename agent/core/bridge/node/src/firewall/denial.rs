@@ -105,6 +105,7 @@ mod tests {
     use weave_proto::names::USUAL;
 
     use super::*;
+    use crate::firewall::foreign::FilterHook;
 
     const OURS: &str = "-A FORWARD -i weave -m comment --comment weave-forward-accept -j ACCEPT";
 
@@ -114,8 +115,9 @@ mod tests {
             traffic: Traffic::Forwarded,
             range,
             names: &USUAL,
+            hook: FilterHook::Forward,
             suspects: Vec::new(),
-            denial: None,
+            cause: None,
         };
         find_in(listing, "iptables", &blockage).map(|denial| denial.rule)
     }

@@ -3,7 +3,7 @@
 //! A packet is forwarded only if all tables accept it. Docker and ufw set the policy of the iptables chain
 //! FORWARD to drop, and firewalld's chain ends with a reject. The rules alone do not show whether such a
 //! chain drops a pod's packets. So the agent sends a probe (`net::forward_probe`). This module lists the
-//! chains that the probe passes.
+//! chains that the probe passes, in all hooks and tables.
 //!
 //! For iptables, the agent can add rules that accept the packets (`accept_rules`). For other firewalls it
 //! only warns ([`super::advice`]).
@@ -13,8 +13,8 @@ use std::{fmt, io};
 
 use weave_kernel::{KernelError, Netlink, attribute, nftables};
 use weave_nftables::uapi::{
-    NF_DROP, NF_INET_FORWARD, NF_INET_LOCAL_IN, NFTA_CHAIN_HOOK, NFTA_CHAIN_NAME, NFTA_CHAIN_POLICY,
-    NFTA_CHAIN_TABLE, NFTA_CHAIN_USE, NFTA_HOOK_HOOKNUM,
+    NF_DROP, NF_INET_FORWARD, NF_INET_INGRESS, NF_INET_LOCAL_IN, NF_INET_POST_ROUTING, NF_INET_PRE_ROUTING,
+    NFTA_CHAIN_HOOK, NFTA_CHAIN_NAME, NFTA_CHAIN_POLICY, NFTA_CHAIN_TABLE, NFTA_CHAIN_USE, NFTA_HOOK_HOOKNUM,
 };
 use weave_nftables::{IpFamily, Object, TableFamily, kind};
 
@@ -23,6 +23,16 @@ use super::iptables::{IPTABLES_FORWARD, IPTABLES_INPUT, IPTABLES_TABLE};
 pub use super::iptables::{legacy_accepts_all, legacy_program, nft_program};
 use super::iptables_legacy::{self, LegacyRule};
 use super::programs::{FIREWALLD_CHAIN, FIREWALLD_TABLE, is_generated, ufw_chain};
+
+/// The chains of iptables that can drop forwarded packets, by their table. iptables refuses a drop in the table `nat`.
+const IPTABLES_CHAINS: [(&str, FilterHook, &str); 6] = [
+    ("raw", FilterHook::Prerouting, "PREROUTING"),
+    ("mangle", FilterHook::Prerouting, "PREROUTING"),
+    ("mangle", FilterHook::Forward, IPTABLES_FORWARD),
+    (IPTABLES_TABLE, FilterHook::Forward, IPTABLES_FORWARD),
+    ("security", FilterHook::Forward, IPTABLES_FORWARD),
+    ("mangle", FilterHook::Postrouting, "POSTROUTING"),
+];
 
 /// A chain of another program that packets pass.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,25 +64,40 @@ pub(super) enum Backend {
 
 /// The packets that a chain sees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum FilterHook {
+pub enum FilterHook {
+    /// Frames on a bridge or a device, before or after the hooks of IP.
+    LinkLayer,
+    /// All that arrive, before routing.
+    Prerouting,
     /// Those that the node forwards.
     Forward,
     /// Those to this node.
     Input,
+    /// All that leave, after routing.
+    Postrouting,
 }
 
 impl FilterHook {
-    const fn number(self) -> u32 {
-        match self {
-            Self::Forward => NF_INET_FORWARD,
-            Self::Input => NF_INET_LOCAL_IN,
+    /// The hooks of IP that a forwarded packet passes.
+    pub(crate) const FORWARDING: [Self; 3] = [Self::Prerouting, Self::Forward, Self::Postrouting];
+
+    /// Converts the kernel's number. `None` for a hook that no unicast packet of a pod passes.
+    fn from_number(table_family: TableFamily, number: u32) -> Option<Self> {
+        match (table_family, number) {
+            // A bridge numbers its hooks as IP does. Pods send only to the bridge itself.
+            (TableFamily::Bridge, NF_INET_FORWARD) => None,
+            (TableFamily::Bridge | TableFamily::Netdev, _) | (_, NF_INET_INGRESS) => Some(Self::LinkLayer),
+            _ => Self::FORWARDING.into_iter().chain([Self::Input]).find(|hook| hook.number() == number),
         }
     }
 
-    const fn iptables_chain(self) -> &'static str {
+    const fn number(self) -> u32 {
         match self {
-            Self::Forward => IPTABLES_FORWARD,
-            Self::Input => IPTABLES_INPUT,
+            Self::LinkLayer => NF_INET_INGRESS,
+            Self::Prerouting => NF_INET_PRE_ROUTING,
+            Self::Forward => NF_INET_FORWARD,
+            Self::Input => NF_INET_LOCAL_IN,
+            Self::Postrouting => NF_INET_POST_ROUTING,
         }
     }
 }
@@ -86,55 +111,57 @@ pub enum Manager {
 }
 
 impl ForeignChain {
-    /// Returns the chain of `iptables-legacy` for forwarded packets, if the kernel has its filter table.
-    pub(crate) fn find_legacy_forward(family: IpFamily) -> Option<Self> {
-        if !iptables_legacy::has_filter_table(family) {
-            return None;
+    /// Returns the chains of `iptables-legacy` that forwarded packets pass, in stable order.
+    pub(crate) fn find_legacy_forward(family: IpFamily) -> Vec<Self> {
+        let tables = iptables_legacy::tables(family);
+        let mut chains = Vec::new();
+        for (table, hook, name) in IPTABLES_CHAINS {
+            if tables.iter().any(|existing| existing == table) {
+                let unread = Self::unread_legacy(family, table, hook, name);
+                chains.push(unread.read_legacy().unwrap_or(unread));
+            }
         }
-        let found = Self::read_legacy(family, FilterHook::Forward);
-        Some(found.unwrap_or_else(|| Self::unread_legacy(family)))
+        chains.sort();
+        chains
     }
 
     /// Returns the chain of `iptables-legacy` for packets to this node, if its filter table exists and can be read.
     fn find_legacy_input() -> Option<Self> {
-        if !iptables_legacy::has_filter_table(IpFamily::V4) {
+        if !iptables_legacy::tables(IpFamily::V4).iter().any(|table| table == IPTABLES_TABLE) {
             return None;
         }
-        Self::read_legacy(IpFamily::V4, FilterHook::Input)
+        Self::unread_legacy(IpFamily::V4, IPTABLES_TABLE, FilterHook::Input, IPTABLES_INPUT).read_legacy()
     }
 
-    /// Returns `None` if the table cannot be read.
-    fn read_legacy(family: IpFamily, hook: FilterHook) -> Option<Self> {
-        let found = match iptables_legacy::chain(family, hook.number() as usize) {
+    /// Returns this chain with what its table says about it. `None` if the table cannot be read.
+    fn read_legacy(&self) -> Option<Self> {
+        let found = match iptables_legacy::chain(self.family, &self.table, self.hook.number() as usize) {
             Ok(found) => found,
             // Long tables are skipped on purpose, because reading them is slow.
             Err(error) if error.kind() == io::ErrorKind::FileTooLarge => return None,
             Err(error) => {
-                tracing::debug!(%error, "cannot read the filter table of iptables-legacy");
+                tracing::debug!(%error, table = self.table, "cannot read a table of iptables-legacy");
                 return None;
             }
         };
         let has_chain = |name: &str| found.table.iter().any(|rule| rule.chain.as_deref() == Some(name));
         Some(Self {
-            family,
             backend: Backend::Legacy { rules_hash: Some(hash_of_operators_rules(&found.table)) },
-            table: IPTABLES_TABLE.to_owned(),
-            chain: hook.iptables_chain().to_owned(),
-            hook,
-            manager: manager_of_iptables(family, has_chain),
+            manager: manager_of_iptables(self.family, has_chain),
             drops_by_policy: found.drops_by_policy,
             size: Some(found.size),
+            ..self.clone()
         })
     }
 
-    /// Returns the chain FORWARD of a table of `iptables-legacy` that cannot be read. It may drop any packet.
-    pub(crate) fn unread_legacy(family: IpFamily) -> Self {
+    /// Returns a chain of a table of `iptables-legacy` that has not been read. It may drop any packet.
+    pub(crate) fn unread_legacy(family: IpFamily, table: &str, hook: FilterHook, name: &str) -> Self {
         Self {
             family,
             backend: Backend::Legacy { rules_hash: None },
-            table: IPTABLES_TABLE.to_owned(),
-            chain: IPTABLES_FORWARD.to_owned(),
-            hook: FilterHook::Forward,
+            table: table.to_owned(),
+            chain: name.to_owned(),
+            hook,
             manager: None,
             drops_by_policy: false,
             size: None,
@@ -151,17 +178,21 @@ impl ForeignChain {
         matches!(self.backend, Backend::Legacy { .. })
     }
 
-    /// Returns whether the chain belongs to one of the two variants of iptables.
+    /// Returns whether the chain is in the table `filter` of one of the two variants of iptables.
     pub fn is_iptables(&self) -> bool {
-        match self.backend {
+        self.is_in_iptables_table(IPTABLES_TABLE)
+    }
+
+    fn is_in_iptables_table(&self, table: &str) -> bool {
+        let is_of_iptables = match self.backend {
             Backend::Legacy { .. } => true,
             // Only iptables names its chains in capitals.
             Backend::Nftables(table_family) => {
                 table_family == TableFamily::from(self.family)
-                    && self.table == IPTABLES_TABLE
                     && self.chain.chars().all(|letter| letter.is_ascii_uppercase())
             }
-        }
+        };
+        is_of_iptables && self.table == table
     }
 
     /// Returns the table family in nftables, or the name of the legacy program.
@@ -217,7 +248,10 @@ fn hash_of_operators_rules(table: &[LegacyRule]) -> u64 {
 
 /// Returns the chains of other programs that forwarded packets of one family pass, in stable order.
 pub fn forward_chains(netfilter: &Netlink, family: IpFamily) -> Result<Vec<ForeignChain>, KernelError> {
-    let mut chains = nftables_chains(netfilter, family, FilterHook::Forward)?;
+    let table_families = [family.into(), TableFamily::Inet, TableFamily::Bridge, TableFamily::Netdev];
+    let mut chains = nftables_chains(netfilter, family, &table_families)?;
+    // The table `nat` of iptables changes with each container, and drops nothing.
+    chains.retain(|chain| chain.hook != FilterHook::Input && !chain.is_in_iptables_table("nat"));
     chains.extend(ForeignChain::find_legacy_forward(family));
     chains.sort();
     Ok(chains)
@@ -225,7 +259,8 @@ pub fn forward_chains(netfilter: &Netlink, family: IpFamily) -> Result<Vec<Forei
 
 /// Returns the chains of other programs that IPv4 packets to this node pass, in stable order.
 pub fn input_chains(netfilter: &Netlink) -> Result<Vec<ForeignChain>, KernelError> {
-    let mut chains = nftables_chains(netfilter, IpFamily::V4, FilterHook::Input)?;
+    let mut chains = nftables_chains(netfilter, IpFamily::V4, &[TableFamily::Ipv4, TableFamily::Inet])?;
+    chains.retain(|chain| chain.hook == FilterHook::Input);
     chains.extend(ForeignChain::find_legacy_input());
     chains.sort();
     Ok(chains)
@@ -234,13 +269,13 @@ pub fn input_chains(netfilter: &Netlink) -> Result<Vec<ForeignChain>, KernelErro
 fn nftables_chains(
     netfilter: &Netlink,
     family: IpFamily,
-    hook: FilterHook,
+    table_families: &[TableFamily],
 ) -> Result<Vec<ForeignChain>, KernelError> {
     let mut chains = Vec::new();
-    for table_family in [family.into(), TableFamily::Inet] {
+    for &table_family in table_families {
         let all = nftables::list(netfilter, kind::CHAIN, table_family, &[])?;
         for chain in &all {
-            if let Some(found) = chain_of_hook(hook, family, table_family, &chain.attributes, &all) {
+            if let Some(found) = base_chain(family, table_family, &chain.attributes, &all) {
                 chains.push(found);
             }
         }
@@ -248,24 +283,23 @@ fn nftables_chains(
     Ok(chains)
 }
 
-/// Reads a chain from its attributes. `None` unless another program has attached it to the `wanted` hook.
-fn chain_of_hook(
-    wanted: FilterHook,
+/// Reads a chain from its attributes. `None` unless another program has attached it to a [`FilterHook`].
+fn base_chain(
     family: IpFamily,
     table_family: TableFamily,
     attributes: &[u8],
     all_chains: &[Object],
 ) -> Option<ForeignChain> {
     let table = read_text(attributes, NFTA_CHAIN_TABLE)?;
-    let hook = read_number(attribute(attributes, NFTA_CHAIN_HOOK)?, NFTA_HOOK_HOOKNUM)?;
-    if hook != wanted.number() || is_own_table(&table) {
+    let hook_number = read_number(attribute(attributes, NFTA_CHAIN_HOOK)?, NFTA_HOOK_HOOKNUM)?;
+    if is_own_table(&table) {
         return None;
     }
 
     Some(ForeignChain {
         family,
         backend: Backend::Nftables(table_family),
-        hook: wanted,
+        hook: FilterHook::from_number(table_family, hook_number)?,
         manager: manager_of(&table, family, all_chains),
         table,
         chain: read_text(attributes, NFTA_CHAIN_NAME)?,

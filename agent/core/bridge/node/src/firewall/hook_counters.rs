@@ -1,9 +1,9 @@
 //! Counts test packets before and after the chains of other programs, in a temporary table.
 //!
 //! ```text
-//!   test packet ──> early ──> the chains of other programs ──> late ──> dropped
+//!   test packet ──> early ──> the chains of other programs ──> late ──> the next hook, or dropped after the last
 //! ```
-//! If only `early` counts a packet, another program has dropped it. No test packet reaches a pod or a socket.
+//! If only `early` of a hook counts a packet, a chain of that hook has dropped it. No test packet reaches a pod or a socket.
 //!
 //! When a base chain is deleted, the kernel drops the packets in all queues of netfilter. So while the first packets
 //! of containers can wait in one, a finished table only loses its rules, and [`remove_finished_tables`] deletes it later.
@@ -15,59 +15,76 @@ use std::time::{Duration, Instant};
 
 use weave_kernel::Netlink;
 use weave_kernel::nftables::{count_of, list};
+use weave_nftables::packet_path::Stage;
 pub(crate) use weave_nftables::packet_path::{CHECK_TABLE, DOCTOR_TABLE, PROBE_TABLE};
 use weave_nftables::{
-    BaseHook, Batch, Chain, Element, Field, IpFamily, Rule, Table, TableFamily, kind, octets, packet_path,
+    Batch, Chain, Element, Field, IpFamily, Rule, Table, TableFamily, kind, octets, packet_path,
 };
 
 use super::elements::HOLD_TABLE;
+use super::foreign::FilterHook;
 use super::temporary_tables;
 
 /// The protocol of forwarded test packets: a number for experiments (RFC 3692).
 pub(crate) const PROTOCOL: u8 = 253;
 /// The content of all test packets.
 pub(crate) const PAYLOAD: &[u8; 12] = b"weave probe.";
-/// The counters of each test.
-const COUNTERS: [CounterPair; 3] = [
-    CounterPair { early: "early0", late: "late0" },
-    CounterPair { early: "early1", late: "late1" },
-    CounterPair { early: "early2", late: "late2" },
+/// The early and the late counter of each hook, for each test.
+const COUNTERS: [[[&str; 2]; 3]; 3] = [
+    [["early0a", "late0a"], ["early0b", "late0b"], ["early0c", "late0c"]],
+    [["early1a", "late1a"], ["early1b", "late1b"], ["early1c", "late1c"]],
+    [["early2a", "late2a"], ["early2b", "late2b"], ["early2c", "late2c"]],
 ];
+const PREROUTING: CountedHook = CountedHook {
+    hook: FilterHook::Prerouting,
+    stages: [packet_path::PROBE_ARRIVING, packet_path::PROBE_ARRIVED],
+};
+const INPUT: CountedHook =
+    CountedHook { hook: FilterHook::Input, stages: [packet_path::PROBE_INPUT, packet_path::PROBE_DELIVERED] };
+const FORWARD: CountedHook = CountedHook {
+    hook: FilterHook::Forward,
+    stages: [packet_path::PROBE_FORWARD, packet_path::PROBE_FORWARDED],
+};
+const POSTROUTING: CountedHook = CountedHook {
+    hook: FilterHook::Postrouting,
+    stages: [packet_path::PROBE_LEAVING, packet_path::PROBE_LEFT],
+};
 /// Longest time to wait for a packet that does not leave the machine.
-const TIMEOUT: Duration = Duration::from_millis(500);
+pub(crate) const TIMEOUT: Duration = Duration::from_millis(500);
 /// Time between two reads of the counters.
-const POLL_INTERVAL: Duration = Duration::from_millis(5);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The names of the counters before and after the other programs' chains. The chains that count have the same
-/// names.
-struct CounterPair {
-    early: &'static str,
-    late: &'static str,
+/// A hook, with the chains before and after those of other programs.
+struct CountedHook {
+    hook: FilterHook,
+    stages: [Stage; 2],
 }
 
 /// What has happened to the packets of a test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// All have passed the hook.
+    /// No hook has dropped one, and at least one has passed the last hook.
     Passed,
-    /// At least one was dropped in the hook.
-    Dropped,
-    /// None has reached the hook, so the test says nothing.
+    /// At least one was dropped in this hook.
+    Dropped(FilterHook),
+    /// No hook has dropped one, but none has reached the last hook.
     Lost,
 }
 
-/// The hook that a test examines, with the matches for its packets.
+/// The way of a test's packets, with the matches for them. These must still apply after NAT.
 pub(crate) enum HookTest {
-    Forward(Rule),
+    ToPod(Rule),
+    /// It ends before the hook `postrouting`, where the result would depend on a real output device.
+    ToOutside(Rule),
     Input(Rule),
 }
 
 impl HookTest {
-    /// Returns the hooks of the chains before and after those of other programs.
-    const fn hooks(&self) -> (BaseHook, BaseHook) {
+    const fn hooks(&self) -> &'static [CountedHook] {
         match self {
-            Self::Forward(_) => (packet_path::PROBE_FORWARD.hook, packet_path::PROBE_FORWARDED.hook),
-            Self::Input(_) => (packet_path::PROBE_INPUT.hook, packet_path::PROBE_DELIVERED.hook),
+            Self::ToPod(_) => &[PREROUTING, FORWARD, POSTROUTING],
+            Self::ToOutside(_) => &[PREROUTING, FORWARD],
+            Self::Input(_) => &[INPUT],
         }
     }
 }
@@ -127,6 +144,8 @@ fn has_object(netfilter: &Netlink, kind: u16, table: &str) -> io::Result<bool> {
 pub(crate) struct HookCounters<const TESTS: usize> {
     netfilter: Netlink,
     name: &'static str,
+    /// The hooks of each test.
+    hooks: [&'static [CountedHook]; TESTS],
     /// The values that the counters had before the tests. Those of a table that was not deleted go on counting.
     earlier: BTreeMap<&'static str, u64>,
 }
@@ -136,24 +155,22 @@ impl<const TESTS: usize> HookCounters<TESTS> {
     pub(crate) fn new(name: &'static str, tests: [HookTest; TESTS]) -> io::Result<Self> {
         const { assert!(0 < TESTS && TESTS <= COUNTERS.len()) };
 
+        let hooks = tests.each_ref().map(HookTest::hooks);
         let mut counters = Vec::new();
-        let mut chains = Vec::new();
-        for (test, CounterPair { early, late }) in tests.into_iter().zip(COUNTERS) {
-            let (before, after) = test.hooks();
-            let (HookTest::Forward(packets) | HookTest::Input(packets)) = test;
-            counters.extend([early, late]);
-            chains.push(Chain {
-                name: early.into(),
-                hook: Some(before),
-                rules: vec![packets.clone().count(early)],
-            });
-            chains.push(Chain {
-                name: late.into(),
-                hook: Some(after),
-                rules: vec![packets.count(late).drop()],
-            });
+        let mut chains: BTreeMap<&str, Chain> = BTreeMap::new();
+        for (test, names) in tests.iter().zip(COUNTERS) {
+            let (HookTest::ToPod(packets) | HookTest::ToOutside(packets) | HookTest::Input(packets)) = test;
+            let stages = test.hooks().iter().flat_map(|hook| &hook.stages);
+            let mut stages = stages.zip(names.into_iter().flatten()).peekable();
+            while let Some((stage, counter)) = stages.next() {
+                let rule = packets.clone().count(counter);
+                let chain = chains.entry(stage.name).or_insert_with(|| stage.chain(Vec::new()));
+                chain.rules.push(if stages.peek().is_some() { rule } else { rule.drop() });
+                counters.push(counter);
+            }
         }
 
+        let chains = chains.into_values().collect();
         let table = Table { table_family: TableFamily::Inet, name, counters, sets: Vec::new(), chains };
         let netfilter = Netlink::open_netfilter().map_err(io::Error::other)?;
         let mut batch = Batch::new();
@@ -162,7 +179,7 @@ impl<const TESTS: usize> HookCounters<TESTS> {
         batch.extend_table(&table, |_| std::iter::empty::<&Element>());
         netfilter.transaction(&batch.finish())?;
 
-        let mut created = Self { netfilter, name, earlier: BTreeMap::new() };
+        let mut created = Self { netfilter, name, hooks, earlier: BTreeMap::new() };
         for counter in table.counters {
             created.earlier.insert(counter, created.count(counter)?);
         }
@@ -177,35 +194,49 @@ impl<const TESTS: usize> HookCounters<TESTS> {
     /// Waits up to [`TIMEOUT`] for a packet of the last test, and returns [`Self::verdicts`]. The caller must
     /// have sent the packets in the order of the tests.
     pub(crate) fn wait_for_verdicts(&self) -> io::Result<[Verdict; TESTS]> {
-        let early = COUNTERS[TESTS - 1].early;
         let deadline = Instant::now() + TIMEOUT;
-        while self.count(early)? == 0 && Instant::now() < deadline {
+        while !self.has_arrival(TESTS - 1)? && Instant::now() < deadline {
             std::thread::sleep(POLL_INTERVAL);
         }
         self.verdicts()
     }
 
+    /// Returns whether a packet of the test with this index has reached its first hook.
+    pub(crate) fn has_arrival(&self, test: usize) -> io::Result<bool> {
+        let [[early, _], ..] = COUNTERS[test];
+        Ok(self.count(early)? > 0)
+    }
+
     /// Returns the verdict of each test on the packets that have arrived.
     pub(crate) fn verdicts(&self) -> io::Result<[Verdict; TESTS]> {
         let mut verdicts = [Verdict::Lost; TESTS];
-        for (verdict, counters) in verdicts.iter_mut().zip(COUNTERS) {
-            *verdict = self.verdict(&counters)?;
+        for (test, verdict) in verdicts.iter_mut().enumerate() {
+            *verdict = self.verdict(test)?;
+            if *verdict != Verdict::Passed {
+                // A packet may be between two counters.
+                std::thread::sleep(POLL_INTERVAL);
+                *verdict = self.verdict(test)?;
+            }
         }
         Ok(verdicts)
     }
 
-    fn verdict(&self, counters: &CounterPair) -> io::Result<Verdict> {
-        let arrived = self.count(counters.early)?;
-        if arrived == 0 {
-            return Ok(Verdict::Lost);
+    fn verdict(&self, test: usize) -> io::Result<Verdict> {
+        for (counted, [early, late]) in self.hooks[test].iter().zip(COUNTERS[test]) {
+            let arrived = self.count(early)?;
+            if arrived == 0 {
+                return Ok(Verdict::Lost);
+            }
+            if self.count(late)? < arrived {
+                // The counters of a table that a flush has deleted read as zero.
+                return Ok(if self.count(early)? > 0 {
+                    Verdict::Dropped(counted.hook)
+                } else {
+                    Verdict::Lost
+                });
+            }
         }
-        let mut passed = self.count(counters.late)?;
-        if passed < arrived {
-            // A packet may be between the two counters.
-            std::thread::sleep(POLL_INTERVAL);
-            passed = self.count(counters.late)?;
-        }
-        Ok(if passed < arrived { Verdict::Dropped } else { Verdict::Passed })
+        Ok(Verdict::Passed)
     }
 }
 

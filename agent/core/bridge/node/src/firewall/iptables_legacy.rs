@@ -1,4 +1,4 @@
-//! Reads the chains INPUT and FORWARD of `iptables-legacy` and `ip6tables-legacy`.
+//! Reads the built-in chains of `iptables-legacy` and `ip6tables-legacy`.
 //!
 //! Netlink shows neither these tables nor their changes. So the agent reads them once per second by the
 //! socket options that iptables itself uses (`linux/netfilter_ipv4/ip_tables.h`):
@@ -23,7 +23,6 @@ use weave_kernel::read_u32;
 use weave_kernel::sys::{self, SocketOption};
 use weave_nftables::{IpFamily, TableFamily};
 
-const FILTER: &str = "filter";
 /// Length of the reply to `IPT_SO_GET_INFO`.
 const INFO_LEN: usize = 84;
 /// Offsets in this reply. Both lists have a number of four bytes for each hook.
@@ -114,27 +113,27 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// Returns whether the kernel lists a filter table. It creates one when a program first uses it.
-pub(super) fn has_filter_table(family: IpFamily) -> bool {
+/// Returns the names of the tables that exist. The kernel creates a table when a program first uses it.
+pub(super) fn tables(family: IpFamily) -> Vec<String> {
     let list = format!("/proc/thread-self/net/{}_tables_names", TableFamily::from(family).name());
     match std::fs::read_to_string(&list) {
-        Ok(tables) => tables.lines().any(|table| table == FILTER),
+        Ok(tables) => tables.lines().map(str::to_owned).collect(),
         // The file is missing until the kernel has loaded the module for these tables.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => false,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         Err(error) => {
             tracing::debug!(%error, path = list, "cannot list the tables of iptables-legacy");
-            false
+            Vec::new()
         }
     }
 }
 
-/// Reads the chain of the hook with this number (`NF_INET_…`). This creates the filter table if it does not
+/// Reads a table's chain for the hook with this number (`NF_INET_…`). This creates the table if it does not
 /// exist.
 ///
 /// # Errors
 /// Returns an error if the kernel refuses, `FileTooLarge` if the table is longer than [`MAX_TABLE_LEN`], and
 /// `InvalidData` if it is malformed.
-pub(super) fn chain(family: IpFamily, hook: usize) -> io::Result<LegacyChain> {
+pub(super) fn chain(family: IpFamily, table_name: &str, hook: usize) -> io::Result<LegacyChain> {
     let (domain, info_option, entries_option) = match family {
         IpFamily::V4 => (AddressFamily::INET, SocketOption::IptablesInfo, SocketOption::IptablesEntries),
         IpFamily::V6 => (AddressFamily::INET6, SocketOption::Ip6tablesInfo, SocketOption::Ip6tablesEntries),
@@ -142,7 +141,7 @@ pub(super) fn chain(family: IpFamily, hook: usize) -> io::Result<LegacyChain> {
     let socket = rustix::net::socket_with(domain, SocketType::DGRAM, SocketFlags::CLOEXEC, None)?;
 
     let mut info = [0; INFO_LEN];
-    read_filter_option(socket.as_fd(), info_option, &mut info)?;
+    read_table_option(socket.as_fd(), table_name, info_option, &mut info)?;
     let first = read_word(&info, HOOK_ENTRIES + hook * size_of::<u32>())?;
     let policy = read_word(&info, UNDERFLOWS + hook * size_of::<u32>())?;
     let len = read_word(&info, SIZE)?;
@@ -152,7 +151,7 @@ pub(super) fn chain(family: IpFamily, hook: usize) -> io::Result<LegacyChain> {
 
     let mut table = vec![0; RULES + len as usize];
     table[REQUESTED_SIZE..][..4].copy_from_slice(&len.to_ne_bytes());
-    read_filter_option(socket.as_fd(), entries_option, &mut table)?;
+    read_table_option(socket.as_fd(), table_name, entries_option, &mut table)?;
 
     let entries = read_entries(family, &table[RULES..]).ok_or(io::ErrorKind::InvalidData)?;
     let last_rule = entries.get(&(policy as usize)).ok_or(io::ErrorKind::InvalidData)?;
@@ -163,10 +162,15 @@ pub(super) fn chain(family: IpFamily, hook: usize) -> io::Result<LegacyChain> {
     })
 }
 
-/// Reads a socket option about the filter table. `buffer` has the request, which starts with the table's
+/// Reads a socket option about a table. `buffer` has the request, which starts with the table's
 /// name, and gets the reply.
-fn read_filter_option(socket: BorrowedFd<'_>, option: SocketOption, buffer: &mut [u8]) -> io::Result<()> {
-    buffer[..FILTER.len()].copy_from_slice(FILTER.as_bytes());
+fn read_table_option(
+    socket: BorrowedFd<'_>,
+    table: &str,
+    option: SocketOption,
+    buffer: &mut [u8],
+) -> io::Result<()> {
+    buffer[..table.len()].copy_from_slice(table.as_bytes());
     sys::get_option(socket, option, buffer)
 }
 

@@ -19,6 +19,7 @@ use weave_proto::{Cidr, Ipv6Range, PeerName};
 use super::error::NetError;
 use super::fail_closed::FailClosed;
 use super::forwarding::FirewallSnapshot;
+use crate::firewall::advice::Blockage;
 use crate::firewall::{Counters, DroppedPods, RefusedSources};
 use crate::spec::{NodeSpec, RoutesSpec};
 
@@ -52,6 +53,7 @@ pub(super) enum Request {
     VxlanTraffic { reply: oneshot::Sender<Result<BTreeMap<PeerName, PeerTraffic>, NetError>> },
     SendAsPod { pod: IpAddr, packet: Vec<u8>, reply: oneshot::Sender<Result<Instant, NetError>> },
     ProbeFirewalls { reply: oneshot::Sender<Result<Option<FirewallSnapshot>, NetError>> },
+    ReportDroppedArrival { blockage: Blockage, reply: oneshot::Sender<()> },
     SetRoutes { spec: Box<RoutesSpec>, reply: ReplySender },
     WaitApplied { reply: ReplySender },
 }

@@ -3,6 +3,9 @@
 //! The reconciler calls `ForeignFirewalls::update` after it has configured the node, and when a firewall has
 //! changed. Test packets (`forward_probe`) show whether packets are dropped. They are sent again only if the
 //! other programs' chains may have changed.
+//!
+//! A drop within a hook is reported at once. A loss anywhere else is reported only if a later probe confirms it, because a
+//! healthy node also loses packets there while its tables are restored after a flush.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -12,7 +15,7 @@ use weave_kernel::KernelError;
 use weave_nftables::IpFamily;
 
 use self::findings::Findings;
-use self::inspection::{foreign_chains, inspect_and_repair};
+use self::inspection::{Families, foreign_chains, inspect_and_repair};
 use super::forward_probe;
 use super::kernel::Kernel;
 use crate::firewall::advice::Blockage;
@@ -25,6 +28,8 @@ mod inspection;
 
 /// Least time between two probes after changed rules. A reload of a firewall has dozens of transactions.
 const MIN_PROBE_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a loss must last before it is reported. The agent restores its tables within half of this time.
+pub const LOSS_CONFIRMATION_DELAY: Duration = Duration::from_secs(2);
 /// Time after which a probe is repeated if its result can become wrong unnoticed. It equals the longest time
 /// between two passes of the reconciler. Probing in every pass would never end, because the probe's own
 /// devices trigger the next pass.
@@ -44,11 +49,12 @@ pub struct FirewallSnapshot {
 }
 
 impl FirewallSnapshot {
-    /// Notes that a test packet of a peer was dropped.
-    pub fn add_dropped_arrival(&mut self, family: IpFamily) {
-        let revealed =
-            self.untested.extract_if(.., |blockage| IpFamily::of(blockage.range.first()) == family);
-        self.blockages.extend(revealed);
+    /// Returns the blockage that explains why a test packet of a peer was dropped in a hook. `None` if no chain of
+    /// another program can have done it, or if the blockage is known.
+    pub fn explain_dropped_arrival(&self, family: IpFamily, hook: FilterHook) -> Option<Blockage> {
+        let explains =
+            |blockage: &&Blockage| IpFamily::of(blockage.range.first()) == family && blockage.hook == hook;
+        self.untested.iter().find(explains).cloned()
     }
 }
 
@@ -60,6 +66,11 @@ pub(super) struct ForeignFirewalls {
     probed_at: Option<Instant>,
     /// Whether the rules may have changed since the last probe began.
     rules_may_have_changed: bool,
+    /// Since when all probes have lost packets without a proven cause.
+    lost_since: Option<Instant>,
+    /// The warnings about dropped test packets of peers. Only `weave check` can repeat that test, so they stay until the
+    /// rules change.
+    arrival_warnings: Vec<String>,
 }
 
 impl ForeignFirewalls {
@@ -78,27 +89,45 @@ impl ForeignFirewalls {
         self.rules_may_have_changed = true;
     }
 
+    /// Notes that another program may have changed the agent's tables, which would explain an unconfirmed loss.
+    pub(super) fn on_own_tables_change(&mut self) {
+        if !self.findings.unconfirmed.is_empty() {
+            self.lost_since = None;
+        }
+    }
+
+    /// Adds the warning about a blockage that test packets of peers have revealed, unless its chains have changed since.
+    pub(super) fn add_dropped_arrival(&mut self, blockage: &Blockage) {
+        if blockage.suspects.iter().all(|chain| self.chains().contains(chain)) {
+            tracing::warn!(reason = %blockage, "found a conflict with another firewall");
+            self.arrival_warnings.push(blockage.to_string());
+            self.findings.warnings.push(blockage.to_string());
+        }
+    }
+
     fn needs_new_probe(&self, chains: &[ForeignChain], now: Instant) -> bool {
         let is_old = self.probed_at.is_none_or(|time| now >= time + RESULT_LIFETIME);
         let has_expired = is_old && self.findings.may_be_stale();
         self.chains() != chains || self.is_probe_due(now) || has_expired
     }
 
-    /// Returns whether the rules may have changed, and the result is old enough for the next probe.
+    /// Returns whether the rules may have changed or a loss awaits its confirmation, and the result is old enough for
+    /// the next probe.
     pub(super) fn is_probe_due(&self, now: Instant) -> bool {
-        self.rules_may_have_changed && self.probed_at.is_none_or(|time| now >= time + MIN_PROBE_INTERVAL)
+        let is_wanted = self.rules_may_have_changed || !self.findings.unconfirmed.is_empty();
+        is_wanted && self.probed_at.is_none_or(|time| now >= time + MIN_PROBE_INTERVAL)
     }
 
-    /// Returns whether the table of `iptables-legacy` has changed since the last probe. The kernel reports no
+    /// Returns whether a table of `iptables-legacy` has changed since the last probe. The kernel reports no
     /// such change.
     pub(super) fn has_legacy_firewall_changed(&self, kernel: &Kernel) -> bool {
         let before = self
             .chains()
             .iter()
-            .filter(|chain| chain.is_legacy() && chain.hook == FilterHook::Forward)
+            .filter(|chain| chain.is_legacy() && chain.hook != FilterHook::Input)
             .cloned();
         let families = IpFamily::enabled(kernel.options.ipv6.is_some()).iter().copied();
-        families.filter_map(ForeignChain::find_legacy_forward).ne(before)
+        families.flat_map(ForeignChain::find_legacy_forward).ne(before)
     }
 
     /// Probes whether packets are dropped, if that may have changed. Accepts them if the operator allows it.
@@ -116,19 +145,29 @@ impl ForeignFirewalls {
             }
         };
         if spec.address.is_some() && self.needs_new_probe(&chains, Instant::now()) {
-            self.probe(kernel, spec, chains);
+            if self.rules_may_have_changed || self.chains() != chains {
+                self.arrival_warnings.clear();
+            }
+            let has_loss = self.lost_since.is_some() || !self.findings.unconfirmed.is_empty();
+            self.probe(
+                kernel,
+                spec,
+                chains,
+                if has_loss { Families::All } else { Families::WithDroppingChains },
+            );
         }
     }
 
     /// Probes and repairs as [`Self::update`] does, even if nothing has changed. Returns `None` if the test
-    /// packets were lost or could not be sent.
+    /// packets could not be sent, or if their loss is not confirmed yet.
     pub(super) fn probe_now(
         &mut self,
         kernel: &mut Kernel,
         spec: &NodeSpec,
     ) -> Result<Option<FirewallSnapshot>, KernelError> {
         let chains = foreign_chains(kernel)?;
-        self.probe(kernel, spec, chains);
+        self.arrival_warnings.clear();
+        self.probe(kernel, spec, chains, Families::All);
 
         let input_chains = foreign::input_chains(&kernel.netfilter)?;
         if !self.findings.is_pod_verdict_known() {
@@ -143,8 +182,17 @@ impl ForeignFirewalls {
         }))
     }
 
-    fn probe(&mut self, kernel: &mut Kernel, spec: &NodeSpec, chains: Vec<ForeignChain>) {
-        let findings = inspect_and_repair(kernel, spec, chains);
+    fn probe(&mut self, kernel: &mut Kernel, spec: &NodeSpec, chains: Vec<ForeignChain>, families: Families) {
+        let started = Instant::now();
+        let mut findings = inspect_and_repair(kernel, spec, chains, families);
+        if findings.unconfirmed.is_empty() {
+            self.lost_since = None;
+        } else if started >= *self.lost_since.get_or_insert(started) + LOSS_CONFIRMATION_DELAY {
+            findings.blockages.append(&mut findings.unconfirmed);
+        }
+        findings.warnings.extend(findings.blockages.iter().map(ToString::to_string));
+        findings.warnings.extend_from_slice(&self.arrival_warnings);
+
         for reason in findings.warnings.iter().filter(|warning| !self.warnings().contains(warning)) {
             tracing::warn!(%reason, "found a conflict with another firewall");
         }
@@ -182,8 +230,12 @@ mod tests {
         assert!(result.needs_new_probe(result.chains(), probed_at + RESULT_LIFETIME));
     }
 
+    fn unread_chain() -> ForeignChain {
+        ForeignChain::unread_legacy(IpFamily::V4, "filter", FilterHook::Forward, "FORWARD")
+    }
+
     fn empty_chain() -> ForeignChain {
-        ForeignChain::unread_legacy(IpFamily::V4).with_size(0)
+        unread_chain().with_size(0)
     }
 
     #[test]
@@ -201,7 +253,7 @@ mod tests {
         };
         assert!(is_valid_later(&[], None));
         assert!(is_valid_later(&[empty_chain()], None));
-        assert!(!is_valid_later(&[ForeignChain::unread_legacy(IpFamily::V4)], None));
+        assert!(!is_valid_later(&[unread_chain()], None));
         assert!(!is_valid_later(&[], Some("dropped")));
         let result = ForeignFirewalls { probed_at: Some(now), ..ForeignFirewalls::default() };
         assert!(result.needs_new_probe(&[empty_chain()], now));

@@ -85,7 +85,7 @@ pub use devices::{device_names, missing_devices};
 pub use error::{NetError, Problem};
 pub use fail_closed::FailClosed;
 pub use fail_closed::Protected;
-pub use forwarding::FirewallSnapshot;
+pub use forwarding::{FirewallSnapshot, LOSS_CONFIRMATION_DELAY};
 pub use link_messages::no_ipv6_addresses;
 pub use messages::{tunnel, vxlan};
 pub use node::{NodeNetwork, NodeSettings};

@@ -23,6 +23,7 @@ use super::fail_closed::FailClosed;
 use super::forwarding::FirewallSnapshot;
 use super::reconciler;
 use super::sysctl::{self, Sysctls};
+use crate::firewall::advice::Blockage;
 use crate::firewall::{Counters, DroppedPods, RefusedSources};
 use crate::spec::{NodeSpec, RoutesSpec};
 
@@ -183,13 +184,22 @@ impl NodeNetwork {
     }
 
     /// Sends test packets through the firewalls of other programs. `None` if the result is unknown: the
-    /// packets could not be sent or were lost, or the firewalls could not be listed.
+    /// packets could not be sent, their loss has not yet lasted [`super::LOSS_CONFIRMATION_DELAY`], or
+    /// the firewalls could not be listed.
     pub async fn probe_firewalls(&self) -> Option<FirewallSnapshot> {
         let probed = self.request(|reply| Request::ProbeFirewalls { reply }).await.flatten();
         probed.unwrap_or_else(|error| {
             tracing::debug!(%error, "cannot probe the firewalls of other programs");
             None
         })
+    }
+
+    /// Adds a warning to the node's health about a blockage that test packets of peers have revealed.
+    ///
+    /// # Errors
+    /// Returns an error if the reconciler has ended.
+    pub async fn report_dropped_arrival(&self, blockage: Blockage) -> Result<(), NetError> {
+        self.request(|reply| Request::ReportDroppedArrival { blockage, reply }).await
     }
 
     /// Returns the bridge's state. `None` until the bridge exists.

@@ -268,6 +268,7 @@ impl Reconciler {
 
     fn on_firewall_change(&mut self) {
         self.known.forget_tables();
+        self.foreign_firewalls.on_own_tables_change();
         self.schedule.on_firewall_change(Instant::now());
     }
 

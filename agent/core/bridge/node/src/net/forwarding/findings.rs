@@ -4,7 +4,7 @@ use weave_nftables::IpFamily;
 use weave_proto::Cidr;
 
 use crate::firewall::Verdict;
-use crate::firewall::advice::{Blockage, Traffic};
+use crate::firewall::advice::{Blockage, Cause, Traffic};
 use crate::firewall::foreign::{FilterHook, ForeignChain};
 use crate::net::forward_probe::Verdicts;
 use crate::spec::NodeSpec;
@@ -18,7 +18,9 @@ pub(super) struct Findings {
     pub(super) warnings: Vec<String>,
     /// The drops that test packets have revealed.
     pub(super) blockages: Vec<Blockage>,
-    /// Whether a test packet was lost or could not be sent. Then it is unknown what the chains do.
+    /// The losses that no chain is proven to cause. They count as blockages once they have lasted.
+    pub(super) unconfirmed: Vec<Blockage>,
+    /// Whether a test packet could not be sent. Then it is unknown what the chains do.
     pub(super) is_inconclusive: bool,
 }
 
@@ -32,10 +34,16 @@ impl Findings {
         self.is_inconclusive || awaits_correction || has_unread_chain
     }
 
+    /// Returns whether a chain can drop packets of this family.
+    pub(super) fn has_dropping_chain(&self, family: IpFamily) -> bool {
+        self.chains.iter().any(|chain| chain.family == family && chain.can_drop())
+    }
+
     /// Returns whether it is known if packets between pods are dropped. One drop proves it, even if other test
     /// packets were lost.
     pub(super) fn is_pod_verdict_known(&self) -> bool {
-        !self.is_inconclusive || self.blockages.iter().any(Blockage::separates_pods)
+        let is_complete = !self.is_inconclusive && self.unconfirmed.is_empty();
+        is_complete || self.blockages.iter().any(Blockage::separates_pods)
     }
 
     /// Returns the blockages between pods that only test packets from other nodes can still reveal.
@@ -44,7 +52,9 @@ impl Findings {
         for range in spec.pod_ranges() {
             let is_known = self.blockages.iter().any(|known| known.range == range && known.separates_pods());
             if !is_known {
-                untested.extend(self.possible_blockage(spec, range, Traffic::BetweenPods));
+                let possible =
+                    FilterHook::FORWARDING.map(|hook| self.blockage(spec, range, Traffic::BetweenPods, hook));
+                untested.extend(possible.into_iter().filter(|blockage| !blockage.suspects.is_empty()));
             }
         }
         untested
@@ -52,32 +62,44 @@ impl Findings {
 
     /// Notes the blockages that the test packets of one range have revealed.
     pub(super) fn add_verdicts(&mut self, spec: &NodeSpec, range: Cidr, verdicts: Verdicts) {
-        self.is_inconclusive |= [verdicts.between_pods, verdicts.to_outside].contains(&Verdict::Lost);
-        let forwarded = match (verdicts.between_pods, verdicts.to_outside) {
-            (Verdict::Dropped, Verdict::Dropped) => Some(Traffic::Forwarded),
-            (Verdict::Dropped, _) => Some(Traffic::BetweenPods),
-            (_, Verdict::Dropped) => Some(Traffic::ToOutside),
-            _ => None,
-        };
-        if let Some(traffic) = forwarded {
-            self.blockages.extend(self.possible_blockage(spec, range, traffic));
+        let Verdicts { dns, between_pods, to_outside, fails_reverse_path } = verdicts;
+        let between_pods_traffic =
+            if to_outside == between_pods { Traffic::Forwarded } else { Traffic::BetweenPods };
+        let mut tests = vec![(between_pods_traffic, between_pods)];
+        if to_outside != between_pods {
+            tests.push((Traffic::ToOutside, to_outside));
         }
-        if verdicts.dns == Verdict::Dropped {
-            self.blockages.extend(self.possible_blockage(spec, range, Traffic::Dns));
+        // A container that publishes port 53 can take the query away from the counters.
+        if dns != Verdict::Lost {
+            tests.push((Traffic::Dns, dns));
+        }
+
+        for (traffic, verdict) in tests {
+            match verdict {
+                Verdict::Passed => {}
+                Verdict::Lost => {
+                    self.unconfirmed.push(self.blockage(spec, range, traffic, FilterHook::LinkLayer))
+                }
+                Verdict::Dropped(hook) => {
+                    let mut blockage = self.blockage(spec, range, traffic, hook);
+                    if fails_reverse_path && blockage.separates_pods() {
+                        blockage.cause = Some(Cause::StrictReversePath);
+                    }
+                    if !blockage.suspects.is_empty() {
+                        self.blockages.push(blockage);
+                    } else if blockage.separates_pods() {
+                        self.unconfirmed.push(blockage);
+                    }
+                }
+            }
         }
     }
 
-    /// Returns the blockage that a loss of these packets would mean, with the chains that can drop them. `None`
-    /// if none can.
-    fn possible_blockage(&self, spec: &NodeSpec, range: Cidr, traffic: Traffic) -> Option<Blockage> {
+    /// Returns the blockage that a drop of these packets in a hook means, with the chains that can cause it.
+    fn blockage(&self, spec: &NodeSpec, range: Cidr, traffic: Traffic, hook: FilterHook) -> Blockage {
         let family = IpFamily::of(range.first());
-        let hook = if traffic == Traffic::Dns { FilterHook::Input } else { FilterHook::Forward };
         let passed = self.chains.iter().filter(|chain| chain.family == family && chain.hook == hook);
-        let suspects: Vec<_> = passed.filter(|chain| chain.can_drop()).cloned().collect();
-        if suspects.is_empty() {
-            None
-        } else {
-            Some(Blockage { traffic, range, names: spec.options.names, suspects, denial: None })
-        }
+        let suspects = passed.filter(|chain| chain.can_drop()).cloned().collect();
+        Blockage { traffic, range, names: spec.options.names, hook, suspects, cause: None }
     }
 }

@@ -8,20 +8,29 @@ use weave_proto::Cidr;
 
 use super::findings::Findings;
 use crate::firewall::accept_rules::Need;
-use crate::firewall::advice::Traffic;
-use crate::firewall::foreign::{self, ForeignChain};
+use crate::firewall::advice::Cause;
+use crate::firewall::foreign::{self, FilterHook, ForeignChain};
 use crate::firewall::{Verdict, accept_rules, denial};
 use crate::net::error::NetError;
 use crate::net::forward_probe;
 use crate::net::kernel::Kernel;
 use crate::spec::{Exposure, ForwardAccept, NodeSpec};
 
+/// In which families test packets are sent.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Families {
+    WithDroppingChains,
+    /// Also in those without such a chain. That finds filters that the agent cannot list, such as routing rules.
+    All,
+}
+
 /// Sends test packets through the chains. Adds or removes the accept rules, as the operator has chosen, and
-/// returns what is still dropped.
+/// returns what is still dropped. The caller adds the warnings about that.
 pub(super) fn inspect_and_repair(
     kernel: &mut Kernel,
     spec: &NodeSpec,
     chains: Vec<ForeignChain>,
+    families: Families,
 ) -> Findings {
     let mut findings = Findings { chains, ..Findings::default() };
     if spec.options.forward_accept == ForwardAccept::Never
@@ -30,16 +39,20 @@ pub(super) fn inspect_and_repair(
         findings.warnings.push(format!("cannot remove the rules weave-forward-accept from FORWARD: {error}"));
     }
     for range in spec.pod_ranges() {
+        let has_dropping_chain = findings.has_dropping_chain(IpFamily::of(range.first()));
+        if !has_dropping_chain && families != Families::All {
+            continue;
+        }
         if let Err(error) = inspect_range(kernel, spec, range, &mut findings) {
             tracing::debug!(%error, "cannot probe whether packets are forwarded");
-            findings.is_inconclusive = true;
+            // A node without an unused address can never send test packets.
+            findings.is_inconclusive |= has_dropping_chain || !matches!(error, NetError::NotReady);
         }
     }
 
-    for blockage in findings.blockages.iter_mut().filter(|blockage| blockage.traffic != Traffic::Dns) {
-        blockage.denial = denial::find(blockage);
+    for blockage in findings.blockages.iter_mut().filter(|blockage| blockage.hook == FilterHook::Forward) {
+        blockage.cause = denial::find(blockage).map(Cause::Denial);
     }
-    findings.warnings.extend(findings.blockages.iter().map(ToString::to_string));
     findings
 }
 
@@ -51,15 +64,12 @@ fn inspect_range(
     findings: &mut Findings,
 ) -> Result<(), NetError> {
     let family = IpFamily::of(range.first());
-    if !findings.chains.iter().any(|chain| chain.family == family && chain.can_drop()) {
-        return Ok(());
-    }
-
     let mut verdicts = forward_probe::probe(kernel, spec, family)?;
     if spec.options.forward_accept == ForwardAccept::Auto {
         // A firewall that lets pods reach other networks, but not each other, has rules of the operator about pods. It
         // gets no accept rules.
-        let need = if verdicts.to_outside == Verdict::Dropped { Need::Proven } else { Need::IfPresent };
+        let is_forwarding_closed = verdicts.to_outside == Verdict::Dropped(FilterHook::Forward);
+        let need = if is_forwarding_closed { Need::Proven } else { Need::IfPresent };
         let has_added = add_accept_rules(kernel, family, need, findings);
         if has_added {
             // The new rules have changed the chains. That must not trigger another update.

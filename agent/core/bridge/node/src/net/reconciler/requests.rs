@@ -45,6 +45,11 @@ impl Reconciler {
                     send_reply(reply, self.send_as_pod(pod, &packet))
                 }
                 Request::ProbeFirewalls { reply } => send_reply(reply, self.probe_firewalls()),
+                Request::ReportDroppedArrival { blockage, reply } => {
+                    self.foreign_firewalls.add_dropped_arrival(&blockage);
+                    self.publish_health();
+                    send_reply(reply, ());
+                }
                 Request::SetRoutes { spec, reply } => send_reply(reply, self.set_routes(*spec)),
                 Request::WaitApplied { reply } => {
                     self.reconcile_if_pods_are_new();
@@ -68,7 +73,7 @@ impl Reconciler {
         self.health.problems().first().map_or(Ok(()), |problem| Err(problem.to_error()))
     }
 
-    /// Returns `None` if the test packets were lost or could not be sent.
+    /// Returns `None` if the test packets could not be sent, or if their loss is not confirmed yet.
     fn probe_firewalls(&mut self) -> Result<Option<FirewallSnapshot>, NetError> {
         let spec = self.spec_for_probes().ok_or(NetError::NotReady)?;
         let probed = self.foreign_firewalls.probe_now(&mut self.kernel, &spec);

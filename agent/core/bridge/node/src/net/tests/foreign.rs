@@ -1,4 +1,4 @@
-//! Tests with the firewalls of Docker and firewalld.
+//! Tests with the firewalls of other programs.
 
 use std::time::{Duration, Instant};
 use weave_lab::wait::ensure_at_most;
@@ -256,6 +256,134 @@ fn packets_and_generated_chains_are_no_change_of_iptables_legacy() {
         host.run(&format!("{iptables} -R INPUT 1 -j DOCKER"));
         assert_ne!(host.inside(|| ForeignChain::find_legacy_forward(family)), before);
     }
+}
+
+/// Returns the blockages that `weave check` would report, as their texts.
+fn probed_blockages(node: &NodeNetwork) -> Vec<String> {
+    let blockages = || {
+        let snapshot = block_on(node.probe_firewalls())?;
+        Some(snapshot.blockages.iter().map(ToString::to_string).collect())
+    };
+    until("the probe has a result", blockages, Option::is_some).unwrap()
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn strict_reverse_path_rule_is_named_and_a_loose_one_passes() {
+    let _lab = lab();
+    let (host, node, one, _two) = host_with_two_pods(|_| {}, spec(1));
+    let rpfilter = |program: &str, loose: &str| {
+        format!(
+            "{program} -t mangle -F; {program} -t mangle -A PREROUTING -m rpfilter --validmark {loose} --invert -j DROP"
+        )
+    };
+    let fib = |device: &str| {
+        format!(
+            "nft 'table inet host {{ chain rpfilter {{ type filter hook prerouting priority mangle + 10; policy drop; }}; }}; \
+             flush table inet host; add rule inet host rpfilter fib saddr . mark {device} oif exists accept'"
+        )
+    };
+    for (strict, loose, chain) in [
+        (rpfilter("iptables-nft", ""), rpfilter("iptables-nft", "--loose"), "ip mangle PREROUTING"),
+        (rpfilter("iptables-legacy", ""), rpfilter("iptables-legacy", "--loose"), "legacy mangle PREROUTING"),
+        (fib(". iif"), fib(""), "inet host rpfilter"),
+    ] {
+        host.shell(&strict);
+        let is_named = |seen: &String| seen.contains(chain) && seen.contains("strict reverse-path rule");
+        until("the rule is named", || node.health().foreign_firewall.concat(), is_named);
+        host.shell(&loose);
+        assert_eq!(probed_blockages(&node), [""; 0]);
+        assert!(one.ping("10.33.0.3"));
+    }
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn drop_in_any_hook_of_ip_is_named() {
+    let _lab = lab();
+    let (host, node, _one, _two) = host_with_two_pods(|_| {}, spec(1));
+    for (program, shown) in [("iptables-nft", "ip"), ("iptables-legacy", "iptables-legacy")] {
+        // Translating the source is no drop.
+        host.run(&format!("{program} -t nat -A POSTROUTING -j SNAT --to 192.168.77.1"));
+        for (table, chain) in [
+            ("raw", "PREROUTING"),
+            ("mangle", "PREROUTING"),
+            ("mangle", "FORWARD"),
+            ("mangle", "POSTROUTING"),
+        ] {
+            host.run(&format!("{program} -t {table} -A {chain} -d {UNIVERSE} -j DROP"));
+            let found = probed_blockages(&node);
+            let expected = format!("between pods, in the chain {shown} {table} {chain}: accept");
+            assert!(found.len() == 1 && found[0].contains(&expected), "{found:?}");
+            assert_eq!(node.health().foreign_firewall, found);
+            host.run(&format!("{program} -t {table} -F"));
+        }
+        assert_eq!(probed_blockages(&node), [""; 0]);
+    }
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn drop_on_the_bridge_is_named_without_a_check() {
+    let _lab = lab();
+    let mut desired = spec(1);
+    desired.options.ipv6 = Some(cidr("fd77::a20:0/108").try_into().unwrap());
+    let (host, node, _one, _two) = host_with_two_pods(|_| {}, desired);
+    let chain = |family: &str, hook: &str, packets: &str| {
+        format!(
+            "table {family} host {{ chain closed {{ type filter hook {hook} priority 0; ether type {packets} drop; }}; }}"
+        )
+    };
+    // Only IPv6 passes the bridge on its way to a pod.
+    host.shell(&format!("nft '{}'", chain("bridge", "output", "ip6")));
+    host.shell(&format!("nft '{}'", chain("netdev", "ingress device weave", "ip")));
+    let expected = [
+        "forwarded packets of pods, in the chain bridge host closed or netdev host closed",
+        "forwarded IPv6 packets between pods, in the chain bridge host closed or netdev host closed",
+    ];
+    let are_named = |seen: &String| expected.iter().all(|text| seen.contains(text));
+    until("both drops are named", || node.health().foreign_firewall.concat(), are_named);
+    host.run("nft delete table bridge host ; delete table netdev host");
+    until("the warnings end", || node.health().foreign_firewall, Vec::is_empty);
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn loss_outside_all_chains_is_reported_only_if_it_lasts() {
+    let _lab = lab();
+    let (host, node, _one, _two) = host_with_two_pods(|_| {}, spec(1));
+    host.run("ip rule add iif weave blackhole");
+    assert!(block_on(node.probe_firewalls()).is_none());
+    assert_eq!(node.health().foreign_firewall, [""; 0]);
+    until(
+        "the loss is reported",
+        || node.health().foreign_firewall.concat(),
+        |seen| seen.contains("`ip rule`"),
+    );
+    assert_eq!(probed_blockages(&node), node.health().foreign_firewall);
+    host.run("ip rule delete iif weave blackhole");
+    assert_eq!(probed_blockages(&node), [""; 0]);
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn reloads_of_a_harmless_firewall_cause_no_warning() {
+    let _lab = lab();
+    let (host, node, _one, _two) = host_with_two_pods(|_| {}, spec(1));
+    let chains = ["prerouting", "input", "postrouting"]
+        .map(|hook| format!("chain {hook} {{ type filter hook {hook} priority 0; tcp dport 23 drop; }};"))
+        .join(" ");
+    let reload =
+        format!("nft 'flush ruleset; table inet host {{ {chains} }}; table bridge host {{ {chains} }}'");
+    std::thread::scope(|scope| {
+        let reloads =
+            scope.spawn(|| host.shell(&format!("for _ in $(seq 12); do {reload}; sleep 0.3; done")));
+        while !reloads.is_finished() {
+            block_on(node.probe_firewalls());
+            assert_eq!(node.health().foreign_firewall, [""; 0]);
+        }
+    });
+    assert_eq!(probed_blockages(&node), [""; 0]);
 }
 
 fn threads() -> String {
