@@ -85,9 +85,13 @@ fn overlap_finding(check: &'static str, node: &Node, route: &AssessedOverlap) ->
     }
 
     let device = device.as_ref().map(|device| format!(" dev {device}")).unwrap_or_default();
-    let remedy = format!(
-        "if the node does not need the route, run `ip route delete {destination}{device} table {table}`"
-    );
+    let remedy = if route.overlap.is_of_runtime() {
+        "change that network's subnet, or remove the network if no container needs it".to_owned()
+    } else {
+        format!(
+            "if the node does not need the route, run `ip route delete {destination}{device} table {table}`"
+        )
+    };
 
     if node.agent.status().is_none() {
         // Without a running agent, any other overlap is a problem, because a new agent refuses to start with it.

@@ -287,6 +287,10 @@ fn route_that_overlaps_the_range_is_reported_while_it_exists() {
         wait_status(&one, "10.0.0.0/8 on device vpn0 overlaps the range")?;
         node.ip("route add 10.40.0.0/16 dev vpn0")?;
         wait_status(&one, "10.40.0.0/16 on device vpn0 takes packets for pods")?;
+        // As Docker creates it for a network whose subnet is inside the pod CIDR.
+        node.ip("link add br-0123456789ab up type bridge")?;
+        node.ip("address add 10.42.42.1/24 dev br-0123456789ab")?;
+        wait_status(&one, "are cut off: create Docker's network 0123456789ab again")?;
         node.ip("link del vpn0")?;
         eventually("the routes are gone from the status", || {
             let status = one.weave(&["status"])?;

@@ -4,6 +4,8 @@
 //! packets for pods. So at its first start, an agent refuses to run and names the route. Once the peers
 //! have divided the range, it cannot be changed. Then the agent only warns, for as long as the route exists.
 //!
+//! The firewall also drops what arrives from behind such a route, because it cannot tell those sources from forged addresses of pods.
+//!
 //! An *aggregate* is no conflict: a wider route through a gateway, such as 10.0.0.0/8 for a cloud's private
 //! network. The agent's longer prefix wins, and like a default route, it does not say that hosts have addresses of
 //! the range. They may have, so an agent still refuses the default range, which no operator has checked.
@@ -25,7 +27,7 @@ use weave_proto::{Cidr, Names};
 
 use super::listings::{self, LOCAL_TABLE};
 use super::observe::{self, RouteAttributes};
-use super::raw;
+use super::{raw, runtime_bridges};
 
 /// The longest prefix of a route that counts as a default route.
 const MAX_DEFAULT_PREFIX: u8 = 1;
@@ -37,7 +39,7 @@ const MAX_DEFAULT_PREFIX6: u8 = 8;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the range {mesh_range} overlaps the existing route {destination}{}{}: {}{}",
-    device_text(.device.as_ref()), table_text(*.table), route_fix(*.destination, *.mesh_range), range_fix(*.mesh_range)
+    device_text(.device.as_ref()), table_text(*.table), route_fix(*.destination, .device.as_deref(), *.mesh_range), range_fix(*.mesh_range)
 )]
 pub struct Overlap {
     /// The range that the peers share.
@@ -53,6 +55,11 @@ pub struct Overlap {
 }
 
 impl Overlap {
+    /// Returns whether the route leads to a bridge of Docker or podman.
+    pub fn is_of_runtime(&self) -> bool {
+        self.device.as_deref().is_some_and(runtime_bridges::is_default_name)
+    }
+
     /// Returns why an agent does not start, and what helps. `how_to_set` returns the steps that set the range to a
     /// value.
     pub fn refusal(&self, how_to_set: impl Fn(&str) -> String) -> String {
@@ -102,25 +109,49 @@ impl fmt::Display for AssessedOverlap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Overlap { mesh_range, destination, device, table, .. } = &self.overlap;
         write!(f, "the route {destination}{}{} ", device_text(device.as_ref()), table_text(*table))?;
-        if self.is_sample_diverted {
-            write!(f, "takes packets for pods of the range {mesh_range} away: remove it")
+        let fix = route_fix(*destination, device.as_deref(), *mesh_range);
+        if self.overlap.is_of_runtime() {
+            write!(
+                f,
+                "overlaps the range {mesh_range}, so containers on that bridge with addresses in both are cut off: {fix}"
+            )
+        } else if self.is_sample_diverted {
+            write!(
+                f,
+                "takes packets for pods of the range {mesh_range} away, and hosts behind it are cut off: {fix}"
+            )
         } else {
             write!(
                 f,
                 "overlaps the range {mesh_range}: hosts behind that route cannot be reached at addresses in both, because \
-                 these lead to pods; {}",
-                route_fix(*destination, *mesh_range)
+                 these lead to pods; {fix}"
             )
         }
     }
 }
 
 /// Returns how to end an overlap without changing the range.
-const fn route_fix(destination: Cidr, range: Cidr) -> &'static str {
-    if destination.prefix() < range.prefix() {
-        "replace the route with narrower ones outside the range, and renumber any host inside it"
+fn route_fix(destination: Cidr, device: Option<&str>, range: Cidr) -> String {
+    if let Some(bridge) = device.filter(|device| runtime_bridges::is_default_name(device)) {
+        subnet_fix(bridge)
+    } else if destination.prefix() < range.prefix() {
+        "replace the route with narrower ones outside the range, and renumber any host inside it".to_owned()
     } else {
-        "remove the route, or renumber its network"
+        "remove the route, or renumber its network".to_owned()
+    }
+}
+
+/// Names the network of a bridge that Docker or podman has named, and says how to move it out of the range.
+fn subnet_fix(bridge: &str) -> String {
+    if bridge == "docker0" {
+        "give Docker's default network a subnet outside the range, with \"bip\" or \"fixed-cidr-v6\" in its daemon.json".to_owned()
+    } else if let Some(id) = bridge.strip_prefix("br-") {
+        format!(
+            "create Docker's network {id} again with a subnet outside the range, which for a Compose project is under \
+             \"ipam\" in its file. `docker network ls --filter id={id}` shows the network's name"
+        )
+    } else {
+        format!("create the container network of the bridge {bridge} again with a subnet outside the range")
     }
 }
 
