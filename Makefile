@@ -196,7 +196,7 @@ manifest: ## write the manifest, the alerts and the dashboard in deploy from the
 	@cp deploy/chart/files/prometheus-alerts.yaml deploy/chart/files/grafana-dashboard.json deploy/
 
 bpf: prerequisites ## compile the BPF programs that the agent embeds
-	agent/core/bridge/flow-cache/bpf/compile.sh
+	agent/core/bridge/compile-bpf.sh
 
 PUSHED_MANIFEST := target/weave-daemonset.yaml
 
@@ -210,7 +210,7 @@ push-check: prerequisites
 SCRIPTS = .ci/run .ci/checkout deploy/kubectl-weave $(filter-out deploy/release/sbom.sh tests/netns/debian.sh,$(shell git ls-files '*.sh'))
 
 lint: prerequisites ## check formatting, clippy, scripts, workflows, BPF objects and dependencies; warnings are errors
-	agent/core/bridge/flow-cache/bpf/compile.sh --check
+	agent/core/bridge/compile-bpf.sh --check
 	$(CARGO_AS_USER) fmt --all --check
 	shellcheck --external-sources --source-path=SCRIPTDIR $(SCRIPTS)
 	$(CARGO_AS_USER) clippy $(LOCKED) --workspace --all-targets -- -D warnings

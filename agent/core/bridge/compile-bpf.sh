@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Compiles the BPF programs. The objects are the same on each machine, but differ between versions of clang.
 #
-# usage: compile.sh [--check]     --check fails if the objects do not come from their sources
+# usage: compile-bpf.sh [--check]     --check fails if the objects do not come from their sources
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")"
 
@@ -11,7 +11,7 @@ compile() {
         -I "/usr/include/$(cc -dumpmachine)" -c "$1" -o -
 }
 
-for source in *.c; do
+for source in */bpf/*.c; do
     object=${source%.c}.o
     if [ "${1:-}" != --check ]; then
         compile "$source" > "$object"
