@@ -339,7 +339,7 @@ spec:
               drop: [ALL]
               # NET_ADMIN configures the node's network. NET_RAW sends probes between nodes, and through other firewalls.
               # DAC_OVERRIDE writes the network's configuration into a folder of another user.
-              # BPF loads the flow cache, without which packets only take longer.
+              # BPF loads the flow cache, and the gates that keep pods closed during a reload of the firewall.
               add: [NET_ADMIN, NET_RAW, DAC_OVERRIDE, BPF{{ if int .Values.tcpPort }}, NET_BIND_SERVICE{{ end }}]
           # This probe is a command, because an older pod's agent would answer on the node's port. An agent may wait for others
           # without a limit. `kubectl describe pod` says what it waits for.

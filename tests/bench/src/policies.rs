@@ -11,7 +11,7 @@ use weave_netns::Lab;
 use weave_netns::netfilter;
 use weave_netns::ns::Netns;
 use weave_netns::settings::Settings;
-use weave_node::net::FailClosed;
+use weave_node::net::PolicyNeed;
 use weave_policy::{
     Change, ClusterState, Compiler, Labels, NamedPort, Pod, Policy, Protocol, Update, nftables,
 };
@@ -105,7 +105,7 @@ fn compiler(cluster: ClusterState) -> Compiler {
     compiler
 }
 
-/// Loads all policies on a node, with their routing rules. Its pods are the usual ones, and `measured`, which may connect to each other.
+/// Loads all policies on a node. Its pods are the usual ones, and `measured`, which may connect to each other.
 fn load(node: &Netns, cluster: &ClusterState, measured: &[Ipv4Addr]) -> Result<()> {
     let mut cluster = cluster.clone();
     let mut attached = BTreeMap::new();
@@ -126,9 +126,8 @@ fn load(node: &Netns, cluster: &ClusterState, measured: &[Ipv4Addr]) -> Result<(
     compiler.set_attached(attached);
     compiler.set_pod_cidr(UNIVERSE.parse()?);
     node.enter(|| {
-        let routing_rules = FailClosed::for_policies()?;
-        PolicyTable::open(routing_rules.clone())?.apply(compiler.compile())?;
-        Ok(routing_rules.repair(true)?)
+        PolicyTable::open(PolicyNeed::default())?.apply(compiler.compile())?;
+        Ok(())
     })?
 }
 

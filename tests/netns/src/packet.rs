@@ -1,6 +1,6 @@
 //! Builds frames as an attacker sends them: with any address, and with correct lengths and checksums.
 
-use std::net::{Ipv4Addr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 
 use etherparse::{ArpEthIpv4Packet, Ethernet2Header, PacketBuilder};
 
@@ -47,6 +47,19 @@ pub fn udp_frame(macs: ([u8; 6], [u8; 6]), from: SocketAddrV4, to: SocketAddrV4,
     let mut frame = Vec::new();
     headers.write_to_vec(&mut frame, payload).expect("a short datagram");
     frame
+}
+
+/// Returns an IP packet with a UDP datagram. Both addresses must have the same family.
+#[expect(clippy::expect_used, reason = "the tests' datagrams are shorter than 64 KiB")]
+pub fn udp(from: SocketAddr, to: SocketAddr, payload: &[u8]) -> Vec<u8> {
+    let header = match (from.ip(), to.ip()) {
+        (IpAddr::V4(from), IpAddr::V4(to)) => PacketBuilder::ipv4(from.octets(), to.octets(), 64),
+        (IpAddr::V6(from), IpAddr::V6(to)) => PacketBuilder::ipv6(from.octets(), to.octets(), 64),
+        _ => unreachable!("{from} and {to} differ in their family"),
+    };
+    let mut packet = Vec::new();
+    header.udp(from.port(), to.port()).write_to_vec(&mut packet, payload).expect("a short datagram");
+    packet
 }
 
 /// Returns what a VXLAN tunnel sends in a UDP datagram for `frame`.

@@ -160,6 +160,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
     wiring.watch_retired_secrets(settings, peers.mesh_trust());
 
     remove_weave_net_bridge(settings)?;
+    weave_node::net::remove_obsolete_rules()?;
     let EngineAccess { policies, changes: policy_changes } =
         wiring.spawn_policy_engine(settings, channels.pods)?;
     let flow_log = wiring.spawn_flow_log(settings, &policies);

@@ -5,6 +5,7 @@
 
 #![expect(unsafe_code, reason = "ioctls, control messages and one socket filter have no safe wrapper")]
 
+mod bpf;
 mod call;
 mod device;
 mod memory;
@@ -14,6 +15,7 @@ mod scheduler;
 mod tun;
 pub mod udp;
 
+pub use self::bpf::{BpfProgramType, load_bpf_program};
 pub use self::call::{SocketOption, get_option, set_option};
 pub use self::device::{
     TcxHook, device_index, device_mtu, has_checksum_offload, is_device_up, set_checksum_offload, tcx_programs,

@@ -81,9 +81,9 @@ impl Scene {
         let is_own = |line: &&str| {
             line.contains("dev weave") || line.contains("dev vethwe") || line.starts_with("unreachable")
         };
-        // `ip route del` does not accept the flags that `ip route show` prints.
+        // `ip route del` accepts neither the flags nor the gate that `ip route show` prints.
         let delete = |line: &str| {
-            let flags = ["linkdown", "dead", "onlink"];
+            let flags = ["linkdown", "dead", "onlink", "encap", "bpf", "out", "weave_gate_1"];
             let words: Vec<_> = line.split_whitespace().filter(|word| !flags.contains(word)).collect();
             format!("ip route del {}", words.join(" "))
         };

@@ -1,7 +1,7 @@
-//! Policies and a closed node stay in force while `nft flush ruleset` has deleted the agent's tables, and the routing rules
+//! Policies and a closed node stay in force while `nft flush ruleset` has deleted the agent's tables, and the gates
 //! that ensure this get along with other programs.
 
-use std::net::{IpAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,8 +11,10 @@ use weave_netns::cni::INTERFACE;
 use weave_netns::exits::{Lan, PRINTER, ensure_source, wait_source};
 use weave_netns::host::UPLINK;
 use weave_netns::ns::format_mac;
+use weave_netns::packet::{self, EtherType};
 use weave_netns::probe::{self, Flow, PORT, Probe, Server};
 use weave_netns::program::Version;
+use weave_netns::raw_link::RawLink;
 use weave_netns::wait::{ensure_at_most, until};
 use weave_netns::{AgentOptions, Family, Host, Lab, Pod, eventually, in_both_families, run_in_lab};
 
@@ -31,10 +33,21 @@ spec:
   ingress: [{from: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: app}}}]}]
   egress: [{to: [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: app}}}]}]
 ";
-/// A firewall that gives all packets its own mark, as late as the usual priorities allow.
-const OVERWRITES_MARKS: &str = "table inet other { chain marks {
-    type filter hook prerouting priority 300; meta mark set 0x17
-}; }";
+/// A firewall that gives all packets a mark and a priority in every hook, as late as the usual positions allow.
+fn overwriting_firewall(mark: &str) -> String {
+    let chains = ["prerouting", "input", "forward", "output", "postrouting"].map(|hook| {
+        format!(
+            "chain at_{hook} {{ type filter hook {hook} priority 300; meta mark set {mark} meta priority set 1:a \n}}\n"
+        )
+    });
+    let tables = ["inet", "bridge"].map(|family| {
+        format!(
+            "table {family} other; delete table {family} other\ntable {family} other {{\n{}}}\n",
+            chains.concat()
+        )
+    });
+    tables.concat()
+}
 
 /// A locked mesh, whose nodes are closed. All pods but `remote` are on the node `a`, and the policy selects only `db`.
 struct Shop {
@@ -54,7 +67,11 @@ struct Shop {
 
 impl Shop {
     fn new(lab: &Lab, family: Family) -> Result<Self> {
-        let [b, a] = lab.locked_mesh(["b", "a"], &[])?;
+        Self::with_flags(lab, family, &[])
+    }
+
+    fn with_flags(lab: &Lab, family: Family, flags: &[&str]) -> Result<Self> {
+        let [b, a] = lab.locked_mesh(["b", "a"], flags)?;
         let neighbour = lab.host("neighbour")?;
         let (gateway, outside) = (lan_address(&a, family)?, lan_address(&neighbour, family)?);
         let (db, app, other) = (a.pod_in("db")?, a.pod_in("app")?, a.pod_in("other")?);
@@ -94,37 +111,50 @@ impl Shop {
         probe::reach(&neighbour, published, "other").map(drop)
     }
 
-    /// Starts to send what the policy or the closed node denies, between pods or also from and to the neighbour.
-    fn send_denied(&self, with_neighbour: bool) -> Result<Denied> {
+    /// Starts to send what the policy or the closed node denies.
+    fn send_denied(&self) -> Result<Denied> {
         let neighbour = self.neighbour.ns()?;
         let filter = format!("udp dst port {DENIED_PORT}");
         let mut captures = vec![Capture::inbound(&neighbour, UPLINK, &filter)?];
         for pod in [&self.db, &self.other, &self.remote] {
             captures.push(Capture::inbound(pod.ns(), INTERFACE, &filter)?);
         }
+        let at_node = self.a.ns()?.enter(|| UdpSocket::bind((self.gateway, DENIED_PORT)))??;
+        at_node.set_nonblocking(true)?;
 
         let (db, other, remote) = (&self.db, &self.other, &self.remote);
-        let mut ways = vec![
+        let ways = [
             (other.ns(), db.ip()),
             (remote.ns(), db.ip()),
             (db.ns(), other.ip()),
             (db.ns(), remote.ip()),
+            (db.ns(), self.gateway),
+            (db.ns(), self.outside),
+            (&*neighbour, db.ip()),
+            (&*neighbour, other.ip()),
         ];
-        if with_neighbour {
-            ways.extend([(db.ns(), self.outside), (&*neighbour, db.ip()), (&*neighbour, other.ip())]);
-        }
         let flows = ways.into_iter().map(|(from, to)| Flow::udp(from, (to, DENIED_PORT).into(), INTERVAL));
-        Ok(Denied { flows: flows.collect::<Result<_>>()?, captures })
+        Ok(Denied { flows: flows.collect::<Result<_>>()?, captures, at_node })
     }
 
-    /// Returns the routing rules of `a` that compare marks.
-    fn rules(&self) -> Result<Vec<String>> {
-        let listed = self.a.ns()?.ip("-4 rule")? + &self.a.ns()?.ip("-6 rule")?;
-        Ok(listed
-            .lines()
-            .filter(|rule| rule.contains("proto 87") && rule.contains("fwmark"))
-            .map(Into::into)
-            .collect())
+    /// Sends frames that only the checks of source addresses would drop: from `db` to the MAC address of `other`, and with the
+    /// address of `other` from `db` to the neighbour, and from the neighbour to `remote`.
+    fn send_forged(&self) -> Result<()> {
+        let (node, neighbour) = (self.a.ns()?, self.neighbour.ns()?);
+        for name in ["all", UPLINK] {
+            node.sysctl(&format!("net.ipv4.conf.{name}.rp_filter"), "0")?;
+        }
+        for (sender, link, mac, from, to) in [
+            (self.db.ns(), INTERFACE, self.other.mac()?, self.db.ip(), self.other.ip()),
+            (self.db.ns(), INTERFACE, node.mac("weave")?, self.other.ip(), self.outside),
+            (&*neighbour, UPLINK, node.mac(UPLINK)?, self.other.ip(), self.remote.ip()),
+        ] {
+            let (from, to) = (SocketAddr::new(from, DENIED_PORT), SocketAddr::new(to, DENIED_PORT));
+            let kind = if to.is_ipv4() { EtherType::IPV4 } else { EtherType::IPV6 };
+            let frame = packet::ethernet(mac, sender.mac(link)?, kind, &packet::udp(from, to, b"forged"));
+            RawLink::open(sender, link)?.send(&frame)?;
+        }
+        Ok(())
     }
 
     /// Flushes the ruleset under a stopped agent, loads the host's `firewall`, and checks who still reaches whom.
@@ -132,16 +162,32 @@ impl Shop {
         self.a.stop_agent()?;
         let node = self.a.ns()?;
         node.nft(&format!("flush ruleset\n{firewall}"))?;
-        Probe::tcp(self.app.ns(), self.db.service()).ensure_dropped()?;
-        probe::reach(&node, self.db.service(), "db")?;
-        probe::reach(self.app.ns(), self.other.service(), "other").map(drop)
+        self.send_forged()?;
+        let to_node = Server::start_at(&node, "node", (self.gateway, PORT).into())?;
+        probe::ensure_all_dropped(&[
+            Probe::tcp(self.app.ns(), self.db.service()),
+            Probe::tcp(self.db.ns(), (self.gateway, PORT).into())
+                .with_control(Probe::tcp(&node, (self.gateway, PORT).into())),
+        ])?;
+        drop(to_node);
+        // The pod must find its gateway again.
+        self.db.ns().ip(&format!("neigh flush dev {INTERFACE}"))?;
+        Probe::tcp(&node, self.db.service()).reply().map(drop)
+    }
+
+    /// Checks that `a` has no routing rule of weave.
+    fn ensure_no_rules(&self) -> Result<()> {
+        let listed = self.a.ns()?.ip("-4 rule")? + &self.a.ns()?.ip("-6 rule")?;
+        ensure!(!listed.contains("proto 87"), "{listed}");
+        Ok(())
     }
 }
 
-/// Packets that must not arrive, and the captures at their destinations.
+/// Packets that must not arrive, and what waits for them at their destinations.
 struct Denied {
     flows: Vec<Flow>,
     captures: Vec<Capture>,
+    at_node: UdpSocket,
 }
 
 impl Denied {
@@ -150,17 +196,15 @@ impl Denied {
             let report = flow.finish()?;
             ensure!(report.sent > report.refused, "nothing was sent: {report:?}");
         }
-        for capture in self.captures {
-            let arrived = capture.finish()?;
-            ensure!(
-                arrived.is_empty(),
-                "{} denied packets have arrived: {:?}",
-                arrived.len(),
-                arrived.first()
-            );
-        }
-        Ok(())
+        ensure!(self.at_node.recv(&mut [0]).is_err(), "a denied packet has reached the node");
+        self.captures.into_iter().try_for_each(ensure_empty)
     }
+}
+
+fn ensure_empty(capture: Capture) -> Result<()> {
+    let arrived = capture.finish()?;
+    ensure!(arrived.is_empty(), "{} denied packets have arrived: {:?}", arrived.len(), arrived.first());
+    Ok(())
 }
 
 in_both_families!(flush_lets_no_denied_packet_pass);
@@ -168,7 +212,9 @@ fn flush_lets_no_denied_packet_pass(family: Family) {
     family.run_in_lab(|lab| {
         let shop = Shop::new(lab, family)?;
         shop.ensure_healthy()?;
-        let denied = shop.send_denied(true)?;
+        shop.ensure_no_rules()?;
+        let denied = shop.send_denied()?;
+        let of_kubelet = Flow::tcp(&*shop.a.ns()?, shop.db.service(), INTERVAL)?;
         let allowed = Flow::tcp(shop.app.ns(), shop.db.service(), INTERVAL)?;
         let cached = || Ok(shop.a.status(&[])?["node"]["flow_cache"]["flows"].as_u64());
         until("the flow cache has the allowed connection", cached, |flows| *flows > Some(0))?;
@@ -179,17 +225,23 @@ fn flush_lets_no_denied_packet_pass(family: Family) {
         allowed.finish()?;
 
         shop.flush_without_agent("")?;
+        of_kubelet.wait_echoes(10)?;
+        of_kubelet.finish()?;
         shop.a.resume()?;
         eventually("the allowed ways work again", || shop.ensure_healthy())?;
         denied.ensure_none_arrived()?;
 
-        // The control: without the routing rules, the same packets arrive.
-        let denied = shop.send_denied(true)?;
+        // The control: without the gates, the same packets arrive.
+        let denied = shop.send_denied()?;
         shop.a.stop_agent()?;
-        shop.a.ns()?.ip_batch("rule flush protocol 87\n")?;
-        shop.a.ns()?.ip("-6 rule flush protocol 87")?;
-        shop.a.ns()?.nft("flush ruleset")?;
-        denied.captures[..3].iter().try_for_each(Capture::wait)
+        let node = shop.a.ns()?;
+        node.run("tc qdisc del dev weave clsact")?;
+        for pod in [&shop.db, &shop.other] {
+            node.ip(&format!("route replace {} dev weave", pod.ip()))?;
+        }
+        node.nft("flush ruleset")?;
+        denied.captures[..3].iter().try_for_each(Capture::wait)?;
+        eventually("a packet reaches the node", || Ok(denied.at_node.recv(&mut [0])?)).map(drop)
     });
 }
 
@@ -220,7 +272,7 @@ fn long_flood_finds_no_gap_while_the_tables_vanish() {
             let flushes = scope.spawn(|| {
                 (0..200).try_for_each(|_| {
                     node.nft("flush ruleset")?;
-                    eventually("the policies are back", || node.run("nft list map inet weave_policy marks"))
+                    eventually("the gates are open", || node.run("nft list table bridge weave_gates"))
                         .map(drop)
                 })
             });
@@ -229,14 +281,14 @@ fn long_flood_finds_no_gap_while_the_tables_vanish() {
             }
             flushes.join().map_err(|_| anyhow!("the flushes have panicked"))?
         })?;
-        Denied { flows: Vec::new(), captures: vec![capture] }.ensure_none_arrived()
+        ensure_empty(capture)
     });
 }
 
-in_both_families!(overwritten_marks_and_strict_reverse_path_cut_nothing_off);
-fn overwritten_marks_and_strict_reverse_path_cut_nothing_off(family: Family) {
+in_both_families!(overwritten_marks_and_priorities_neither_close_nor_open_a_gate);
+fn overwritten_marks_and_priorities_neither_close_nor_open_a_gate(family: Family) {
     family.run_in_lab(|lab| {
-        let shop = Shop::new(lab, family)?;
+        let shop = Shop::with_flags(lab, family, &["--encrypt"])?;
         let node = shop.a.ns()?;
         node.sysctl("net.ipv4.conf.all.rp_filter", "1")?;
         until(
@@ -245,16 +297,17 @@ fn overwritten_marks_and_strict_reverse_path_cut_nothing_off(family: Family) {
             |it| it == "2",
         )?;
         shop.ensure_healthy()?;
-        for mark in ["0", "0xffffffff", "0x17"] {
-            node.nft(&format!(
-                "table inet other; delete table inet other\n{}",
-                OVERWRITES_MARKS.replace("0x17", mark)
-            ))?;
+        for (mark, bridge_netfilter) in [("0", "0"), ("0xffffffff", "0"), ("0x17", "1")] {
+            node.sysctl("net.bridge.bridge-nf-call-iptables", bridge_netfilter)?;
+            node.sysctl("net.bridge.bridge-nf-call-ip6tables", bridge_netfilter)?;
+            node.nft(&overwriting_firewall(mark))?;
             shop.ensure_healthy()?;
         }
 
-        let denied = shop.send_denied(false)?;
-        shop.flush_without_agent(OVERWRITES_MARKS)?;
+        let denied = shop.send_denied()?;
+        shop.flush_without_agent(&overwriting_firewall("0xffffffff"))?;
+        node.sysctl("net.ipv4.ip_forward", "0")?;
+        Probe::udp(shop.db.ns(), (shop.gateway, DENIED_PORT).into()).send()?;
         denied.ensure_none_arrived()
     });
 }
@@ -304,9 +357,7 @@ fn rule_without_a_mask_keeps_a_restricted_pod_in_its_vpn() {
         })?;
         ensure_source(shop.db.ns(), PRINTER, Lan::NODE)?;
         shop.ensure_healthy()?;
-        let denied = shop.send_denied(true)?;
-        // A packet that the VPN marks just before the flush would pass, as ADR 16 says of all marked ones.
-        node.nft("delete table ip vpn")?;
+        let denied = shop.send_denied()?;
         shop.flush_without_agent("")?;
         denied.ensure_none_arrived()
     });
@@ -314,44 +365,19 @@ fn rule_without_a_mask_keeps_a_restricted_pod_in_its_vpn() {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn rule_with_priority_one_does_not_lift_the_protection() {
+fn deleted_gates_and_a_saved_ruleset_cut_nothing_off() {
     run_in_lab(|lab| {
         let shop = Shop::new(lab, Family::Ipv4)?;
         let node = shop.a.ns()?;
-        // The closed node's rules take the only free priority before there is a policy.
-        shop.apply(&POLICY.replace("namespace: db", "namespace: gone"))?;
-        node.ip("rule add pref 1 lookup main")?;
-        let are_first = |count| {
-            move |rules: &Vec<String>| rules.len() == count && rules.iter().all(|rule| rule.starts_with("0:"))
-        };
-        until("the closed node's rules have moved", || shop.rules(), are_first(3))?;
-        shop.apply(POLICY)?;
-        until(
-            "the policy's rules precede them",
-            || shop.rules(),
-            |rules| are_first(6)(rules) && rules[1].contains("lookup 8830"),
-        )?;
-        shop.ensure_healthy()?;
-
-        let denied = shop.send_denied(true)?;
-        shop.flush_without_agent("")?;
-        denied.ensure_none_arrived()
-    });
-}
-
-#[test]
-#[ignore = "needs root: make test"]
-fn deleted_rules_and_a_saved_ruleset_cut_nothing_off() {
-    run_in_lab(|lab| {
-        let shop = Shop::new(lab, Family::Ipv4)?;
-        let (node, rules) = (shop.a.ns()?, shop.rules()?);
         let saved = node.run("nft list ruleset")?;
-        // systemd-networkd deletes the rules and routes that it does not know.
-        node.ip_batch("rule flush protocol 87\nroute flush table 8830\n")?;
+        node.run("tc qdisc del dev weave clsact")?;
+        node.ip(&format!("route replace {} dev {} proto 87", shop.db.ip(), shop.db.host_interface()?))?;
         shop.ensure_healthy()?;
-        until("the rules are back", || shop.rules(), |found| *found == rules)?;
+        for listing in ["tc filter show dev weave ingress", &format!("ip route show {}", shop.db.ip())] {
+            until("the gate is back", || node.run(listing), |listed| listed.contains("weave_gate"))?;
+        }
 
-        let denied = shop.send_denied(true)?;
+        let denied = shop.send_denied()?;
         shop.flush_without_agent("")?;
         node.nft(&format!("flush ruleset\n{saved}"))?;
         probe::reach(shop.app.ns(), shop.db.service(), "db")?;
@@ -369,19 +395,35 @@ fn deleted_rules_and_a_saved_ruleset_cut_nothing_off() {
 
 #[test]
 #[ignore = "needs root: make test"]
-fn removed_policy_and_reset_leave_no_rule() {
+fn removed_policy_loses_no_packet_and_reset_leaves_no_route() {
     run_in_lab(|lab| {
         let shop = Shop::new(lab, Family::Ipv4)?;
         let allowed = Flow::udp(shop.app.ns(), shop.db.service(), Duration::from_micros(200))?;
         shop.apply(&POLICY.replace("namespace: db", "namespace: gone"))?;
-        until("only the closed node has rules", || shop.rules(), |rules| rules.len() == 3)?;
+        eventually("the policy is gone", || Probe::tcp(shop.other.ns(), shop.db.service()).reply())?;
         allowed.finish_without_loss(100)?;
 
         shop.a.stop_agent()?;
         shop.a.reset()?;
         let routes = shop.a.ns()?.ip("route show table all proto 87")?;
-        ensure!(shop.rules()?.is_empty() && routes.is_empty(), "{:?}\n{routes}", shop.rules()?);
+        ensure!(routes.is_empty(), "{routes}");
         Ok(())
+    });
+}
+
+in_both_families!(node_works_without_the_capability_for_gates_and_says_so);
+fn node_works_without_the_capability_for_gates_and_says_so(family: Family) {
+    family.run_in_lab(|lab| {
+        let shop = Shop::new(lab, family)?;
+        let warnings = || Ok(shop.a.status(&[])?["warnings"].to_string());
+        ensure!(!warnings()?.contains("BPF"), "{}", warnings()?);
+        shop.a.stop_agent()?;
+        shop.a.launch(&AgentOptions::secured().capabilities(&["net_admin", "net_raw", "dac_override"]))?;
+        shop.a.wait_ready()?;
+        until("the status names what is missing", warnings, |it| it.contains("give it the capability BPF"))?;
+        shop.ensure_healthy()?;
+        shop.a.ns()?.nft("flush ruleset")?;
+        eventually("the allowed ways work again", || shop.ensure_healthy())
     });
 }
 
@@ -407,13 +449,26 @@ fn last_release_takes_over_from_a_crashed_successor(family: Family) {
         shop.a.launch(&AgentOptions::secured().flag("--handover"))?;
         shop.a.wait_ready()?;
         ensure_served_by(Version::Released)?;
+        let node = shop.a.ns()?;
+        let saved = || Ok(format!("flush ruleset\n{}", node.run("nft list ruleset")?));
+        let saved_by_release: Result<String> = saved();
 
         shop.a.install(Version::Today, Version::Today)?;
         let _standby = shop.a.launch_successor(&[])?;
         eventually("the successor serves the node", || shop.a.probe_startup())?;
         ensure_served_by(Version::Today)?;
+        let rules = node.ip("-4 rule")? + &node.ip("-6 rule")? + &node.ip("route show table all")?;
+        ensure!(!rules.contains("fwmark") && !rules.contains("table 883"), "{rules}");
+        let saved_today = saved()?;
+        node.nft(&saved_by_release?)?;
+        ensure_served_by(Version::Today)?;
 
         shop.a.kill_agent()?;
-        ensure_served_by(Version::Released)
+        ensure_served_by(Version::Released)?;
+        node.nft(&saved_today)?;
+        ensure_served_by(Version::Released)?;
+        let routes = node.ip("route show table all")?;
+        ensure!(!routes.contains("weave_gate"), "{routes}");
+        Ok(())
     });
 }

@@ -554,13 +554,15 @@ fn counters_include_cached_packets() {
 #[test]
 #[ignore = "needs root: make test"]
 fn timed_programs_are_loaded_when_a_pod_has_traffic() {
+    /// These programs are loaded from the start.
+    const GATES: usize = 2;
     run_in_lab(|lab| {
         let pair = pair(lab)?;
         let check_loaded = |is_expected: bool| {
             pair.hosts.iter().try_for_each(|host| {
                 let open = std::fs::read_dir(format!("/proc/{}/fd", host.pid()?))?;
-                let mut targets = open.filter_map(|entry| entry.ok()?.path().read_link().ok());
-                let is_loaded = targets.any(|it| it.ends_with("anon_inode:bpf-prog"));
+                let targets = open.filter_map(|entry| entry.ok()?.path().read_link().ok());
+                let is_loaded = targets.filter(|it| it.ends_with("anon_inode:bpf-prog")).count() > GATES;
                 ensure!(is_loaded == is_expected, "{} has programs: {is_loaded}", host.name());
                 Ok(())
             })
@@ -633,6 +635,7 @@ fn vm_kernels_of_debian_12_and_13_accept_the_programs() {
                 shown.contains(expected) && shown.contains("DECIDED") && !shown.contains("refuses"),
                 "{shown}"
             );
+            ensure!(!shown.contains("cannot load BPF programs"), "the gates are missing: {shown}");
             // Unlike `ifconfig`, the agent looks for missing devices without making the kernel run `modprobe`.
             ensure!(shown.contains("requested netdev-missing") && !shown.contains("netdev-weave"), "{shown}");
         }

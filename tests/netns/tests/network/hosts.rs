@@ -4,9 +4,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use weave_netns::pair::AS_GATEWAY;
 use weave_netns::probe::{self, PORT, Server};
-use weave_netns::wait::within;
+use weave_netns::wait::{until, within};
 use weave_netns::{eventually, run_in_lab};
 
 #[test]
@@ -61,8 +60,7 @@ fn pod_reaches_an_encrypting_node_in_a_network_without_masquerading() {
 #[ignore = "needs root: make test"]
 fn timed_routing_rules_of_other_programs_do_not_divert_pods() {
     run_in_lab(|lab| {
-        // A closed node has further rules.
-        let hosts = lab.mesh_with(&["a"], |options| options.flag(AS_GATEWAY))?;
+        let hosts = lab.mesh(&["a"])?;
         let (one, other, node) = (hosts[0].pod("one")?, hosts[0].pod("other")?, hosts[0].ns()?);
         node.ip("route add default via 172.30.0.254 table 52")?;
         let by_source = format!("add pref 5270 from {} lookup 52", hosts[0].address());
@@ -82,6 +80,42 @@ fn timed_routing_rules_of_other_programs_do_not_divert_pods() {
         hosts[0].reset()?;
         let rules = node.ip("rule")?;
         ensure!(!rules.contains("proto 87") && rules.matches("lookup 52").count() == 2, "{rules}");
+        Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs root: make test"]
+fn reconnects_of_a_vpn_keep_the_order_of_its_rules() {
+    run_in_lab(|lab| {
+        let hosts = lab.mesh(&["a"])?;
+        let node = hosts[0].ns()?;
+        let wait_priority = |priority: u32| {
+            let own = || {
+                Ok(Vec::from_iter(
+                    node.ip("rule")?.lines().filter(|it| it.contains("proto 87")).map(str::to_owned),
+                ))
+            };
+            let has_moved = |rules: &Vec<String>| matches!(&rules[..], [rule] if rule.starts_with(&format!("{priority}:")));
+            until("the agent's rule has moved", own, has_moved).map(drop)
+        };
+        // As wg-quick does, the VPN names no priority. Its second rule must come first.
+        let change_vpn = |verb| {
+            node.ip_batch(&format!(
+                "rule {verb} not fwmark 51820 table 51820\nrule {verb} table main suppress_prefixlength 0\n"
+            ))
+        };
+        for (of_host, with_vpn) in [(30, 26), (3, 2)] {
+            node.ip(&format!("rule add pref {of_host} from 192.0.2.9 lookup 100"))?;
+            for _ in 0..2 {
+                wait_priority(of_host - 1)?;
+                change_vpn("add")?;
+                wait_priority(with_vpn)?;
+                let rules = node.ip("rule")?;
+                ensure!(rules.find("suppress_prefixlength") < rules.find("lookup 51820"), "{rules}");
+                change_vpn("del")?;
+            }
+        }
         Ok(())
     });
 }

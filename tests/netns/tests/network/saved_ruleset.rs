@@ -35,10 +35,11 @@ metadata: {name: all, namespace: shop}
 spec: {podSelector: {}, ingress: [{ports: [{port: 81}]}]}
 ";
 /// What the listing of a node with every feature has.
-const FEATURES: [&str; 12] = [
+const FEATURES: [&str; 13] = [
     "table bridge weave_policy",
     "table inet weave_ports",
     "table inet weave_transit",
+    "table inet weave_gates",
     "ip daddr != 192.168.1.0/24",
     "ip6 saddr",
     "chain dns_answers",
@@ -191,7 +192,13 @@ fn agent_removes_each_table_of_a_feature_that_is_off() {
                 |listed| {
                     let mut left: Vec<_> = listed.lines().collect();
                     left.sort_unstable();
-                    left == ["table bridge weave", "table inet weave", "table inet weave_of_the_operator"]
+                    left == [
+                        "table bridge weave",
+                        "table bridge weave_gates",
+                        "table inet weave",
+                        "table inet weave_gates",
+                        "table inet weave_of_the_operator",
+                    ]
                 },
             )
         };

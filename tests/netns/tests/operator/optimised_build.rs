@@ -24,10 +24,10 @@ const FIXED_CHAINS: [&str; 12] = [
     "local_servers",
     "output",
     "judge_passed_on",
-    "prerouting",
-    "judge_and_mark",
+    "judge_restricted",
+    "judge",
     "apply_policies",
-    "mark_allowed",
+    "judge_to_node",
     "forward",
     "input",
     "deny_egress",
@@ -158,7 +158,9 @@ fn rules_in_the_kernel_are_those_of_the_golden_files() {
         ]) {
             ensure_equal(&*hosts[1].ns()?, &second_reference, "inet weave", &format!("chain {chain}"))?;
         }
-        for chain in of_dns.into_iter().chain(["translate_for_node", "own_programs", "refuse_not_exposed"]) {
+        reference.nft("flush chain inet weave own_programs")?;
+        reference.nft(&format!("add rule inet weave own_programs ip daddr {POD_CIDR} jump no_gateway"))?;
+        for chain in of_dns.into_iter().chain(["translate_for_node", "refuse_not_exposed"]) {
             reference.nft(&format!("delete chain inet weave {chain}"))?;
         }
         for table in ["inet weave", "bridge weave"] {
@@ -166,8 +168,6 @@ fn rules_in_the_kernel_are_those_of_the_golden_files() {
         }
 
         let listed = node.run("nft list table inet weave_policy")?;
-        // The golden policies have no pod CIDR. The next comparison covers the rules that name it.
-        let listed: String = listed.split_inclusive('\n').filter(|line| !line.contains(POD_CIDR)).collect();
         let (written, golden) = (objects(&listed), objects(GOLDEN_POLICIES));
         for chain in FIXED_CHAINS.map(|name| format!("chain {name}")) {
             let golden = golden.get(chain.as_str()).with_context(|| format!("no golden {chain}"))?;

@@ -171,7 +171,7 @@ fn networks_of_docker_separate_containers_on_all_nodes() {
         a.wait_ready()?;
         flow.finish_without_loss(20)?;
         a.stop_agent()?;
-        a.ns()?.nft("delete table inet weave_policy")?;
+        a.ns()?.nft("flush ruleset")?;
         stranger.probe(db.address).with_control(stranger.probe(published)).ensure_blocked()?;
 
         // As at boot, the agent gets no answer from Docker's API.

@@ -90,6 +90,8 @@ pub enum Expression {
     SetTcpPort(u32, u16),
     /// Replaces the packet's mark with the loaded value.
     SetMark,
+    /// Replaces the packet's priority, which is its class for traffic control.
+    SetPriority(u32),
     /// Replaces the mark of the packet's connection with the loaded value.
     SetConnectionMark,
     /// Replaces the labels of the packet's connection.
@@ -279,6 +281,10 @@ impl Rule {
     /// Replaces the bits of `mask` in the packet's mark with those of `value`.
     pub fn set_mark(self, mask: u32, value: u32) -> Self {
         self.load([Field::MARK.with_bits(mask, value)]).with(Expression::SetMark)
+    }
+
+    pub fn set_priority(self, priority: u32) -> Self {
+        self.with(Expression::SetPriority(priority))
     }
 
     /// Matches packets whose mark has `value` in the bits of `mask`.

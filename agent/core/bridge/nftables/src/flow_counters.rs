@@ -19,6 +19,7 @@ mod sets;
 
 pub use self::counter::FlowCounter;
 pub use self::rules::{
-    CHAIN, TEST_MAC, TEST_TTL, accepts_connection, chains, resembles_test_packet, untracked,
+    CHAIN, TEST_MAC, TEST_TTL, accepts_connection, chains, resembles_test_packet, unlike_test_packet,
+    untracked,
 };
 pub use self::sets::{CROWDED_KEYS, CounterSet, LIFETIME, MAX_SHARES, Packets, set_name, sets};

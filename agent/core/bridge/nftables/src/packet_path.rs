@@ -1,7 +1,7 @@
 //! The map of a packet's path through a node: every hook, priority, mark bit, queue, routing rule and routing table
 //! that weave uses. All other code takes these values from here.
 //!
-//! [`STAGES`] has the base chains in the order in which a packet meets them, and [`RULE_GROUPS`] the routing rules,
+//! [`STAGES`] has the base chains in the order in which a packet meets them, and [`EXIT_RULES`] the routing rules,
 //! which apply after the hook `prerouting`. A test writes docs/development/packet-path.md from these lists.
 //!
 //! The kernel runs all chains of the type `nat` together, for a connection's first packet only: at priority -100 in
@@ -20,6 +20,8 @@ use crate::{BaseHook, Chain, Rule, TableFamily};
 pub const TABLE: &str = "weave";
 /// The table for network policies. Its twin in the family `bridge` applies them to multicast.
 pub const POLICY_TABLE: &str = "weave_policy";
+/// The table that tags packets for the gates. Its twin in the family `bridge` does so for those from pods.
+pub const GATES_TABLE: &str = "weave_gates";
 /// The table that delays the first packets of containers.
 pub const HOLD_TABLE: &str = "weave_hold";
 /// The table with the host ports of pods.
@@ -79,6 +81,8 @@ stages! {
         "Accepts from a pod only its own addresses, before br_netfilter passes the frame to the IP hooks.";
     GUARD_INPUT: Bridge TABLE "input", filter(Input, -250),
         "Decides which multicast reaches the node.";
+    TAG_FROM_PODS: Bridge GATES_TABLE "from_pods", filter(Input, i32::MAX - 1),
+        "Tags the packets of pods for the gate at the bridge. It is last, so that no other program sees or changes the tag.";
     GUARD_FORWARD: Bridge TABLE "forward", filter(Forward, -250),
         "Drops frames from unknown ports to pods, and decides which nodes get a copy of multicast.";
     MULTICAST_POLICIES: Bridge POLICY_TABLE "forward", filter(Forward, -200),
@@ -108,22 +112,18 @@ stages! {
         "Marks packets for their exit node. It follows DNAT, so that it sees the real destination.";
     PROBE_ARRIVED: Inet PROBE_TABLE "late_prerouting", filter(Prerouting, i32::MAX - 3),
         "Counts test packets after other firewalls.";
-    CLOSED_NODE: Inet TABLE "no_gateway", filter(Prerouting, i32::MAX - 2),
-        "Drops what other hosts route to the pod CIDR, except to published ports and Services, and marks what it admits. \
-         A gateway drops only what is for a port of a node. It is late, so that no other program sees or changes that mark.";
-    POLICIES: Inet POLICY_TABLE "prerouting", filter(Prerouting, i32::MAX - 1),
-        "Applies the policies of both ends, after DNAT, and marks what they allow. It is last for the same reason.";
 
     TRACE_INPUT: Inet TRACE_TABLE "input", filter(Input, -10_000),
         "Selects the reply to a masqueraded packet, which has its real destination only now.";
+    POLICIES_TO_NODE: Inet POLICY_TABLE "input", filter(Input, -600),
+        "Applies egress policies to the packets for the node that `local_servers` does not see.";
     PROBE_INPUT: Inet PROBE_TABLE "early_input", filter(Input, -500),
         "Counts test packets before other firewalls.";
-    POLICIES_TO_NODE: Inet POLICY_TABLE "input", filter(Input, -450),
-        "Clears the mark of the policies before other programs see it, and applies them to broadcasts for the node.";
     UNCOVERED_IPV6_INPUT: Inet POLICY_TABLE "closed_input", filter(Input, 0),
         "Drops a new IPv6 pod CIDR until the policies cover it.";
     OWN_PROGRAMS: Inet TABLE "own_programs", filter(Input, SRCNAT - 30),
-        "Closes a host's own programs to the containers of other nodes, until `weave expose`. It precedes the flow log.";
+        "Closes the node's addresses in the pod CIDR to other hosts, and a host's own programs to the containers of other nodes \
+         until `weave expose`. It precedes the flow log.";
     PROBE_DELIVERED: Inet PROBE_TABLE "late_input", filter(Input, SRCNAT - 1),
         "Counts and drops test packets after other firewalls, and before the flow log would count them.";
     POLICIES_OF_LOCAL_SERVERS: Inet POLICY_TABLE "local_servers", nat(Input, SRCNAT - 25),
@@ -139,18 +139,21 @@ stages! {
 
     TRACE_FORWARD: Inet TRACE_TABLE "forward", filter(Forward, -10_000),
         "Selects the reply to a masqueraded packet, which has its real destination only now.";
+    CLOSED_NODE: Inet TABLE "forward", filter(Forward, -700),
+        "Drops what other hosts route to the pod CIDR, except to published ports and Services. A gateway drops only what is for \
+         a port of a node.";
+    POLICIES: Inet POLICY_TABLE "forward", filter(Forward, -600),
+        "Applies the policies of both ends, after DNAT and before other firewalls. It also notes untracked packets.";
     PROBE_FORWARD: Inet PROBE_TABLE "early_forward", filter(Forward, -500),
         "Counts test packets before other firewalls.";
-    CLOSED_NODE_FORWARD: Inet TABLE "clear_mark", filter(Forward, -460),
-        "Clears the mark of a closed node before other programs see it.";
-    POLICIES_FORWARD: Inet POLICY_TABLE "forward", filter(Forward, -450),
-        "Clears the mark of the policies, drops IPv6 addresses that they do not cover, and notes untracked packets.";
     TRANSIT: Inet TRANSIT_TABLE "forward", filter(Forward, -400),
         "Drops what the host forwards only because pods need forwarding, before other firewalls can see it.";
     UNCOVERED_IPV6_FORWARD: Inet POLICY_TABLE "closed_forward", filter(Forward, 0),
         "Drops a new IPv6 pod CIDR until the policies cover it.";
     PROBE_FORWARDED: Inet PROBE_TABLE "late_forward", filter(Forward, i32::MAX - 3),
         "Counts test packets after other firewalls, and drops those to other networks.";
+    TAG_FORWARDED: Inet GATES_TABLE "to_pods", filter(Forward, i32::MAX - 1),
+        "Tags the packets to pods for the gate on their route. It is last, so that no other program sees or changes the tag.";
 
     TRACE_OUTPUT: Inet TRACE_TABLE "output", filter(Output, -10_000),
         "Selects a traced packet that the node sends.";
@@ -166,8 +169,10 @@ stages! {
         "Leads the node's own connections to host ports.";
     HOST_PORTS_FROM_NODE_IN_CLUSTER: Inet PORTS_TABLE "from_node", nat(Output, DSTNAT + 1),
         "The same in Kubernetes, after kube-proxy.";
-    POLICIES_AFTER_IPVS: Inet POLICY_TABLE "output", filter(Output, i32::MAX - 1),
+    POLICIES_AFTER_IPVS: Inet POLICY_TABLE "output", filter(Output, i32::MAX - 2),
         "Applies the policies of both ends to the packets that IPVS passes on, which skip the hook `forward`.";
+    TAG_AFTER_IPVS: Inet GATES_TABLE "after_ipvs", filter(Output, i32::MAX - 1),
+        "Tags those packets for the gate of their pod.";
 
     PROBE_LEAVING: Inet PROBE_TABLE "early_postrouting", filter(Postrouting, -500),
         "Counts test packets before other firewalls.";
@@ -176,14 +181,11 @@ stages! {
          On an exit node, it keeps the packets for a lost network from the default gateway.";
     CONTAINMENT: Inet TABLE "postrouting", filter(Postrouting, RAW),
         "Drops packets for pods that would leave outside the overlay. Only this hook knows the final route.";
-    OTHER_AGENTS_PORTS: Inet TABLE "to_other_agents", nat(Postrouting, SRCNAT - 20),
-        "Closes other agents' ports to pods, before any translation of the source.";
-    COUNT_LEAVING: Inet TABLE "count_leaving", nat(Postrouting, SRCNAT - 15),
-        "Counts the connections that have passed for the flow log, which needs their original source.";
+    NEW_CONNECTIONS: Inet TABLE "new_connections", nat(Postrouting, SRCNAT - 15),
+        "Closes other agents' ports to pods, and counts connections for the flow log. It then gives outside clients the node's \
+         overlay address, before kube-proxy can masquerade them with another.";
     KEEP_SOURCE: Inet ROUTES_TABLE "keep_source", nat(Postrouting, SRCNAT - 12),
         "Keeps all later chains from masquerading a routed connection, because its exit node does that.";
-    INTO_OVERLAY: Inet TABLE "into_overlay", nat(Postrouting, SRCNAT - 10),
-        "Gives outside clients the node's overlay address, before kube-proxy can masquerade them with another.";
     HOST_PORT_CLIENTS: Inet PORTS_TABLE "to_pod", nat(Postrouting, SRCNAT + 1),
         "Masquerades the clients of host ports to which a pod could not reply, unless an earlier chain has.";
     EXIT_SOURCE: Inet ROUTES_TABLE "exit_source", nat(Postrouting, SRCNAT + 9),
@@ -206,16 +208,6 @@ pub struct MarkBits {
     pub purpose: &'static str,
 }
 
-/// The bit of [`POLICIES`].
-pub const POLICY_MARK: MarkBits = MarkBits {
-    mask: 0x8000_0000,
-    purpose: "The policies allow this packet from or to a pod that they select. It is set only during routing.",
-};
-/// The bit of [`CLOSED_NODE`].
-pub const CLOSED_NODE_MARK: MarkBits = MarkBits {
-    mask: 0x0080_0000,
-    purpose: "A closed node admits this packet between a pod and another network. It is set only during routing.",
-};
 /// The bits that lead a packet to an exit node.
 pub const ROUTE_MARK: MarkBits = MarkBits {
     mask: 0x7f00_0000,
@@ -228,11 +220,11 @@ pub const KUBE_PROXY_MARK: MarkBits =
 pub const PORTMAP_MARK: MarkBits =
     MarkBits { mask: 0x2000, purpose: "The same request of `portmap` and netavark." };
 /// The bits of a packet's mark that weave sets or knows.
-pub const PACKET_MARKS: &[MarkBits] =
-    &[POLICY_MARK, ROUTE_MARK, CLOSED_NODE_MARK, KUBE_PROXY_MARK, PORTMAP_MARK];
-/// All other bits. Another program's routing rule may compare a mark that has one of them without a mask.
-pub const FOREIGN_MARKS: u32 =
-    !(POLICY_MARK.mask | ROUTE_MARK.mask | CLOSED_NODE_MARK.mask | KUBE_PROXY_MARK.mask | PORTMAP_MARK.mask);
+pub const PACKET_MARKS: &[MarkBits] = &[ROUTE_MARK, KUBE_PROXY_MARK, PORTMAP_MARK];
+
+/// The packet priority (`meta priority`) for which the gates ask. Where no gate removes it, it means "best effort", because
+/// its last four bits are zero.
+pub const GATE_TAG: u32 = 0xea7e_00a0;
 
 /// The only bit of a connection's mark that weave sets.
 pub const ROUTED_CONNECTION: MarkBits =
@@ -249,55 +241,23 @@ pub const HOLD_QUEUE: u16 = 6784;
 /// Routing rules that follow some bits of the packet's mark, with their routing tables.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RuleGroup {
-    /// What it is for, in the operator's words.
-    pub name: &'static str,
     /// The bits. Only the rules of this group compare them.
-    pub mark: MarkBits,
+    pub mask: u32,
     /// The numbers of its tables.
     pub tables: Range<u32>,
     /// The numbers of further tables, which exist only while a pod of the node needs them.
     pub pod_tables: Range<u32>,
-    /// By how much its priority is lower than that of the first rule of another program, or of the main table. No fixed
-    /// priority would stay first, because the kernel puts a new rule without a priority before all others.
-    pub lead: u32,
-    /// What the rules do, and why they have this position.
-    pub reason: &'static str,
 }
 
-/// The rules that keep network policies in force without their table.
-pub const POLICY_RULES: RuleGroup = RuleGroup {
-    name: "network policies",
-    mark: POLICY_MARK,
-    tables: 8830..8832,
-    pod_tables: 0..0,
-    lead: 3,
-    reason: "Discard packets from and to the pods that a policy selects, unless they have the mark or come from the node. \
-             They come first, because every later rule can let a packet pass.",
-};
-/// The rules that keep a node closed without its table.
-pub const CLOSED_NODE_RULES: RuleGroup = RuleGroup {
-    name: "a closed node",
-    mark: CLOSED_NODE_MARK,
-    tables: 8832..8833,
-    pod_tables: 0..0,
-    lead: 2,
-    reason: "On a closed node, discard packets from other networks to the pod CIDR, unless they have the mark.",
-};
 /// The rules for routes through other nodes. Each value of the mark has a table, and so has each set of routes that a
 /// namespace can have.
-pub const EXIT_RULES: RuleGroup = RuleGroup {
-    name: "exit nodes",
-    mark: ROUTE_MARK,
-    tables: 8700..8828,
-    pod_tables: 87_000..89_100,
-    lead: 1,
-    reason: "Lead marked packets to their exit node. Discard unmarked ones from a pod to the destinations of its routes, and \
-             unmarked replies. They precede other programs' rules, so that no VPN takes routed packets.",
-};
-/// All groups, in the order in which a packet meets them.
-pub const RULE_GROUPS: &[RuleGroup] = &[POLICY_RULES, CLOSED_NODE_RULES, EXIT_RULES];
-/// The [lead](RuleGroup::lead) of the rule that keeps other programs' rules from taking packets for the pod CIDR.
-pub const POD_CIDR_RULE_LEAD: u32 = 1;
+pub const EXIT_RULES: RuleGroup =
+    RuleGroup { mask: ROUTE_MARK.mask, tables: 8700..8828, pod_tables: 87_000..89_100 };
+/// The rules that release 0.7.0 leaves in the kernel. They discard packets without its marks.
+pub const OBSOLETE_RULES: RuleGroup = RuleGroup { mask: 0x8080_0000, tables: 8830..8833, pod_tables: 0..0 };
+/// The lowest priority of the agent's routing rules. The kernel puts a new rule without a priority just before the first
+/// one, down to priority 0, where it puts it last. So the two rules of wg-quick keep their order only with two free priorities.
+pub const LOWEST_RULE_PRIORITY: u32 = 2;
 
 /// Inside a pod with several networks, the priority of the rule for each interface's source address.
 pub const POD_RULE_PRIORITY: u32 = 6784;

@@ -19,6 +19,7 @@ const TYPE_INTEGER: u32 = 4;
 const TYPE_IPADDR: u32 = 7;
 const TYPE_IP6ADDR: u32 = 8;
 const TYPE_ETHERADDR: u32 = 9;
+const TYPE_ETHERTYPE: u32 = 10;
 const TYPE_INET_PROTOCOL: u32 = 12;
 const TYPE_INET_SERVICE: u32 = 13;
 const TYPE_IFNAME: u32 = 41;
@@ -30,6 +31,7 @@ pub enum KeyField {
     Ipv4,
     Ipv6,
     Mac,
+    EtherType,
     Protocol,
     /// A UDP or TCP port.
     Port,
@@ -58,6 +60,7 @@ impl KeyField {
             Self::Ipv4 => TYPE_IPADDR,
             Self::Ipv6 => TYPE_IP6ADDR,
             Self::Mac => TYPE_ETHERADDR,
+            Self::EtherType => TYPE_ETHERTYPE,
             Self::Protocol => TYPE_INET_PROTOCOL,
             Self::Port => TYPE_INET_SERVICE,
             Self::Device => TYPE_IFNAME,
@@ -71,7 +74,7 @@ impl KeyField {
             Self::Ipv6 | Self::Device => 16,
             Self::Mac => 6,
             Self::Protocol => 1,
-            Self::Port => 2,
+            Self::EtherType | Self::Port => 2,
             Self::Raw { length, .. } => length,
         }
     }

@@ -287,6 +287,8 @@ pub const NFT_LIMIT_F_INV: u32 = libc::NFT_LIMIT_F_INV as u32;
 
 pub const NFT_LOOKUP_F_INV: u32 = libc::NFT_LOOKUP_F_INV as u32;
 
+pub const NFT_META_PROTOCOL: u32 = libc::NFT_META_PROTOCOL as u32;
+pub const NFT_META_PRIORITY: u32 = libc::NFT_META_PRIORITY as u32;
 pub const NFT_META_MARK: u32 = libc::NFT_META_MARK as u32;
 pub const NFT_META_IIF: u32 = libc::NFT_META_IIF as u32;
 pub const NFT_META_IIFNAME: u32 = libc::NFT_META_IIFNAME as u32;

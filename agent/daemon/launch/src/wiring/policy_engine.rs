@@ -58,7 +58,7 @@ impl Wiring {
             self.spawn_engine(settings, pods)
         } else if is_in_cluster {
             tracing::info!("network policies are not enforced (EXPECT_NPC)");
-            let mut table = PolicyTable::open(self.node.policy_rules()).context(NO_ACCESS)?;
+            let mut table = PolicyTable::open(self.node.policy_need()).context(NO_ACCESS)?;
             table.remove().context(NO_ACCESS)?;
             let removal = table.keep_removed(self.notes.clone()).context(NO_ACCESS)?;
             self.spawn_endless("the removal of rules for network policies", EarlyEnd::Unexpected, removal);
@@ -75,8 +75,8 @@ impl Wiring {
     fn spawn_engine(&mut self, settings: &Settings, pods: PodChannels) -> Result<EngineAccess> {
         let (sender, changes) = mpsc::channel(POLICY_CHANGES);
         let PodChannels { announced, new_pods } = pods;
-        let (notes, routing_rules) = (self.notes.clone(), self.node.policy_rules());
-        let inputs = weave_policy_engine::Inputs { changes, announced, new_pods, notes, routing_rules };
+        let (notes, policy_need) = (self.notes.clone(), self.node.policy_need());
+        let inputs = weave_policy_engine::Inputs { changes, announced, new_pods, notes, policy_need };
         let (mut engine, handle) =
             PolicyEngine::new(&self.paths.data_dir, self.paths.names, inputs).context(NO_ACCESS)?;
         if !settings.kubernetes.kubernetes && !settings.has_container_policies() {

@@ -50,7 +50,7 @@ use super::domains::{DomainOptions, Domains};
 use super::saved::{Changed, SavedState};
 use super::table::PolicyTable;
 use super::warnings::{Enforcement, UnknownPods};
-use weave_node::net::{FailClosed, FirewallWatch, Pods};
+use weave_node::net::{FirewallWatch, Pods, PolicyNeed};
 
 /// The pause between two searches for existing connections that the policies forbid. With many connections, a
 /// search takes long. It may use a tenth of a processor.
@@ -76,8 +76,8 @@ pub struct Inputs {
     pub new_pods: mpsc::Sender<Vec<PodAddress>>,
     /// Warnings for the status.
     pub notes: Notes,
-    /// The routing rules that keep the policies in force while their table is missing.
-    pub routing_rules: FailClosed,
+    /// Keeps the pods cut off after a flush, until the policies are back.
+    pub policy_need: PolicyNeed,
 }
 
 /// Enforces the policies.
@@ -99,7 +99,7 @@ pub struct PolicyEngine {
     multicast_range: Option<Cidr>,
     /// False on a node without a source of policies, which has rules only to separate networks.
     expects_policies: bool,
-    /// Whether the kernel may have the table or its routing rules.
+    /// Whether the kernel may have the table.
     has_table: bool,
     startup: Startup,
     /// Lets a [`PolicyHandle`] name the cause of a timeout.
@@ -134,7 +134,7 @@ impl PolicyEngine {
         let cluster = cluster.map(|saved| ClusterState { container_ranges: None, separation: None, ..saved });
         let now = Instant::now();
 
-        let table = PolicyTable::open(inputs.routing_rules.clone())?;
+        let table = PolicyTable::open(inputs.policy_need.clone())?;
         let table_watch = table.watch()?;
         let last_run = LastRun { has_saved_policies: cluster.is_some(), has_rules: table.exists()? };
         let table = Arc::new(Mutex::new(table));

@@ -19,11 +19,11 @@ use weave_kernel::Netlink;
 use weave_kernel::nftables::{Drift, drift_by_set, elements, has_table};
 use weave_nftables::{Batch, Element, IpFamily, TableFamily, address_from};
 use weave_policy::{Compiler, Connection, Direction, Opening, Protocol, Ruleset, nftables};
-use weave_proto::{Cidr, Ipv6Range, Names};
+use weave_proto::{Ipv6Range, Names};
 use weave_reporting::notes::{Notes, ProblemKind};
 
 use weave_node::firewall::elements::POLICY_TABLE;
-use weave_node::net::{FailClosed, FirewallWatch, Protected};
+use weave_node::net::{FirewallWatch, PolicyNeed};
 
 #[cfg(test)]
 mod tests;
@@ -35,8 +35,8 @@ const REMOVAL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub struct PolicyTable {
     netfilter: Netlink,
-    /// Cuts the restricted pods off while the table is missing.
-    routing_rules: FailClosed,
+    /// Keeps the pods cut off after a flush, until the table is back.
+    need: PolicyNeed,
     /// The table's content after the last change, plus any openings that the kernel has refused: see
     /// [`Self::add_openings`]. `None` if unknown.
     applied: Option<Ruleset>,
@@ -92,14 +92,16 @@ impl Denial {
 }
 
 impl PolicyTable {
-    /// Prepares changes in the network namespace of the calling thread. Changes nothing.
+    /// Prepares changes in the network namespace of the calling thread. Changes nothing. The pods need the table until
+    /// [`Self::remove`].
     ///
     /// # Errors
     /// Returns an error if the netlink socket cannot be opened.
-    pub fn open(routing_rules: FailClosed) -> io::Result<Self> {
+    pub fn open(need: PolicyNeed) -> io::Result<Self> {
+        need.set(true);
         Ok(Self {
             netfilter: Netlink::open(NETLINK_NETFILTER)?,
-            routing_rules,
+            need,
             applied: None,
             has_overwritten_change: false,
         })
@@ -114,18 +116,6 @@ impl PolicyTable {
         if self.applied.as_ref() == Some(desired) {
             return Ok(TableUpdate::Unchanged);
         }
-        let protected = Protected {
-            names: desired.names,
-            pod_cidrs: desired.pod_cidrs().collect(),
-            addresses: desired.restricted_addresses().map(Cidr::host).collect(),
-        };
-        self.routing_rules.narrow(&protected);
-        let update = self.write(desired)?;
-        self.routing_rules.set(protected);
-        Ok(update)
-    }
-
-    fn write(&mut self, desired: &Ruleset) -> io::Result<TableUpdate> {
         let Some(applied) = &self.applied else { return self.adopt_or_replace(desired) };
         if let Some(transaction) = nftables::difference(applied, desired) {
             match self.send_changes(&transaction) {
@@ -246,7 +236,7 @@ impl PolicyTable {
     /// Returns an error if the kernel refuses.
     pub fn remove(&mut self) -> io::Result<()> {
         self.applied = None;
-        self.routing_rules.narrow(&Protected::default());
+        self.need.set(false);
         let mut batch = Batch::new();
         for table_family in [TableFamily::Inet, TableFamily::Bridge] {
             if self.has_table(table_family)? {
@@ -308,6 +298,7 @@ impl PolicyTable {
     fn replace(&mut self, desired: &Ruleset) -> io::Result<()> {
         self.applied = None;
         self.netfilter.transaction(&nftables::replacement(desired))?;
+        self.need.set(true);
         self.applied = Some(desired.clone());
         Ok(())
     }

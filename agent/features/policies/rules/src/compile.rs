@@ -41,6 +41,8 @@ pub use sets::ipv4;
 pub struct Compiler {
     cluster: ClusterState,
     addresses: Addresses,
+    /// The IPv4 addresses that the mesh gives to pods. `None` if they are unknown.
+    pod_cidr: Option<Cidr>,
     ruleset: Ruleset,
     /// The definition of each set's elements, by the set's name.
     keys: BTreeMap<String, SetKey>,
@@ -70,7 +72,7 @@ impl Compiler {
 
     /// Sets the pod CIDR, by which the compiler recognizes pods whose primary network is another one.
     pub const fn set_pod_cidr(&mut self, pod_cidr: Cidr) {
-        self.ruleset.pod_cidr = Some(pod_cidr);
+        self.pod_cidr = Some(pod_cidr);
     }
 
     /// Sets the IPv6 addresses of pods. With `None`, the rules apply only to IPv4.
@@ -158,7 +160,7 @@ impl Compiler {
     /// Returns whether the API server reports only addresses outside the pod CIDR for a pod. weave is then
     /// its secondary network, so no later report would end an announcement.
     fn is_reported_in_other_network(&self, pod: &ObjectName) -> bool {
-        let (Some(pod_cidr), Some(pod)) = (self.ruleset.pod_cidr, self.cluster.pods.get(pod)) else {
+        let (Some(pod_cidr), Some(pod)) = (self.pod_cidr, self.cluster.pods.get(pod)) else {
             return false;
         };
         let reported = self.addresses.reported_for(pod);

@@ -7,13 +7,11 @@
 //! chains.
 //!
 //! ```text
-//!   prerouting ─┬─ map egress, by source ───────▶ chain of the sender's policies ───┬─ return: mark the packet
-//!               └─ map ingress, by destination ─▶ chain of the receiver's policies ─┴─ goto deny_…: count and drop
+//!   forward ─┬─ map egress, by source ───────▶ chain of the sender's policies ───┬─ return: accept
+//!            └─ map ingress, by destination ─▶ chain of the receiver's policies ─┴─ goto deny_…: count and drop
 //! ```
 //! - An accept of one direction is never final, because the other end's policies must also allow the
 //!   connection. So chains return instead of accepting.
-//! - Routing rules discard the packets of restricted pods that lack the mark, so the policies fail closed if the table is
-//!   deleted. `forward` and `input` clear the mark.
 //! - A node can always reach its pods. The chain in `output` judges only what IPVS passes on for others.
 //! - While no policy applies to a pod of the node, the base chains have no rules for policies. Each of
 //!   them would slow down all packets.
@@ -68,8 +66,8 @@ const INGRESS: &str = "ingress";
 /// The set with each restricted pod's address as both source and destination, because nftables cannot compare two
 /// fields.
 const ITSELF: &str = "itself";
-/// The map from each restricted pod to the chain that marks its allowed packets.
-const MARKS: &str = "marks";
+/// The map from each restricted pod to the verdict `accept`.
+const ALLOWED: &str = "allowed";
 const PROTOCOLS_WITH_PORTS: &str = "protocols_with_ports";
 /// The first and the last IPv6 address of pods. No rule uses it: it shows a restarted agent to which range
 /// the rules apply.
@@ -128,7 +126,7 @@ pub fn table(ruleset: &Ruleset, table_family: TableFamily) -> Table {
     } else {
         sets.extend(flow_counters::sets(families(ruleset), Packets::Dropped));
         for &family in families(ruleset) {
-            sets.push(Set::verdict_map(set_name(MARKS, family), vec![KeyField::address(family)]));
+            sets.push(Set::verdict_map(set_name(ALLOWED, family), vec![KeyField::address(family)]));
         }
         chains.extend(inet_chains(ruleset));
         if ruleset.watches_dns() {
@@ -187,7 +185,7 @@ fn fixed_elements(ruleset: &Ruleset, table_family: TableFamily) -> Vec<(String, 
         return sets;
     }
     for &family in families(ruleset) {
-        sets.push((set_name(MARKS, family), elements::marks(ruleset, family)));
+        sets.push((set_name(ALLOWED, family), elements::allowed(ruleset, family)));
         if ruleset.watches_dns() {
             sets.push(domains::lookups(ruleset, family));
         }

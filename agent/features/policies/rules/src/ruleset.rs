@@ -35,8 +35,6 @@ pub struct Ruleset {
     pub chains: BTreeMap<String, Arc<Chain>>,
     /// The sets by name.
     pub sets: BTreeMap<String, Elements>,
-    /// The IPv4 addresses that the mesh gives to pods. `None` if they are unknown.
-    pub pod_cidr: Option<Cidr>,
     /// The IPv6 addresses of pods. With `None`, the rules apply only to IPv4.
     pub ipv6: Option<Ipv6Range>,
     /// The IPv6 addresses of nodes and of blocks, by the name of their set.
@@ -175,11 +173,6 @@ impl Ruleset {
         let twin = |pod| Some(IpAddr::V6(self.ipv6?.address(pod)?));
         let pods = self.egress.keys().chain(self.ingress.keys());
         pods.flat_map(move |&pod| [Some(pod.into()), twin(pod)]).flatten()
-    }
-
-    /// Returns the pod CIDR of each family.
-    pub fn pod_cidrs(&self) -> impl Iterator<Item = Cidr> {
-        self.pod_cidr.into_iter().chain(self.ipv6.map(Ipv6Range::cidr))
     }
 
     /// Returns whether the agent reads the DNS packets of some pods.

@@ -10,7 +10,7 @@ use weave_netns::probe::Probe;
 use weave_netns::vm::{Nic, Vm};
 use weave_netns::{eventually, run_in_lab};
 
-use super::{IP, Nodes, amd64, flow_cache};
+use super::{IP, Nodes, amd64, flow_cache, status};
 
 const POD_CIDR: &str = "10.32.0.0/12";
 const IPV6_PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, 0);
@@ -92,7 +92,8 @@ fn check(nodes: &Nodes<'_>) -> Result<()> {
         }
     }
     // Only the newer kernel has the flow cache.
-    one.check_cached_stream_is_cut(&nodes.api)
+    one.check_cached_stream_is_cut(&nodes.api)?;
+    [&one, &two].into_iter().try_for_each(|node| node.check_flush(nodes))
 }
 
 fn add_policies(nodes: &Nodes<'_>) {
@@ -262,6 +263,25 @@ impl<'a> Node<'a> {
                 if is_allowed || !has_policies { format!(" {GATEWAY}:1") } else { "timed out".to_owned() };
             let line = printed.lines().find(|line| line.starts_with(&format!("{role} {to} ")));
             ensure!(line.is_some_and(|line| line.contains(&expected)), "{role} to {to}:\n{printed}");
+        }
+        Ok(())
+    }
+
+    /// Checks that after a flush, IPVS leads no packet to the server, and the node still reaches it.
+    fn check_flush(&self, nodes: &Nodes<'_>) -> Result<()> {
+        let warnings = status(self.vm)?["warnings"].to_string();
+        ensure!(!warnings.contains("reload of its firewall"), "{warnings}");
+        self.vm.run("weave stop && nft flush ruleset")?;
+        let segments =
+            || self.vm.run(&format!("{} grep ^Tcp: /proc/net/snmp | cut -d' ' -f11", self.enter("server")));
+        let before = segments()?;
+        self.node_port(nodes, FOR_OUTSIDE).ensure_dropped()?;
+        ensure!(segments()? == before, "a segment has reached the server");
+        for server in [self.server.into(), ipv6(self.server)] {
+            let server = SocketAddr::new(server, ALLOWED);
+            let greeting =
+                self.vm.run(&format!("socat -t 20 - TCP:{server},connect-timeout=10 < /dev/null"))?;
+            ensure!(greeting.contains("server"), "{greeting}");
         }
         Ok(())
     }

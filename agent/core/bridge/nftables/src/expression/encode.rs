@@ -56,6 +56,13 @@ impl Expression {
                 data.number(NFTA_META_KEY, NFT_META_MARK);
                 data.number(NFTA_META_SREG, FIRST_REGISTER);
             }),
+            Self::SetPriority(priority) => {
+                load_constant(list, Register::FIRST, &priority.to_ne_bytes());
+                append(list, "meta", |data| {
+                    data.number(NFTA_META_KEY, NFT_META_PRIORITY);
+                    data.number(NFTA_META_SREG, FIRST_REGISTER);
+                });
+            }
             Self::SetConnectionMark => append(list, "ct", |data| {
                 data.number(NFTA_CT_KEY, NFT_CT_MARK);
                 data.number(NFTA_CT_SREG, FIRST_REGISTER);

@@ -72,6 +72,8 @@ impl Field {
     /// The protocol family (IPv4 or IPv6).
     pub(super) const FAMILY: Self = Self::meta(NFT_META_NFPROTO, 1);
     pub(super) const ETHER_TYPE: Self = Self::payload(Layer::Link, 12, 2);
+    /// The EtherType of the packet's protocol, also if the packet has no frame.
+    pub const NETWORK_PROTOCOL: Self = Self::meta(NFT_META_PROTOCOL, 2);
     pub const PROTOCOL: Self = Self::meta(NFT_META_L4PROTO, 1);
     /// The type of the frame's destination (`PACKET_…`). 0 is a unicast frame to this host.
     pub const PACKET_TYPE: Self = Self::meta(NFT_META_PKTTYPE, 1);

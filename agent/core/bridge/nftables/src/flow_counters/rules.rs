@@ -73,6 +73,11 @@ pub fn resembles_test_packet(family: IpFamily) -> Rule {
     has_test_ttl(family, NEAR_TEST_TTL_MASK)
 }
 
+/// Matches the packets that [`resembles_test_packet`] does not. The rule must match their family.
+pub fn unlike_test_packet(rule: Rule, family: IpFamily) -> Rule {
+    rule.differs(ttl(family).masked([NEAR_TEST_TTL_MASK]), [TEST_TTL & NEAR_TEST_TTL_MASK])
+}
+
 /// Matches the packets that a rule has exempted from connection tracking.
 pub fn untracked() -> Rule {
     let untracked_bit = Field::CONNECTION_STATE.masked(NF_CT_STATE_UNTRACKED_BIT.to_ne_bytes());
@@ -196,11 +201,14 @@ fn attempt(family: IpFamily) -> [Field; 4] {
 
 /// Matches packets whose TTL equals [`TEST_TTL`] in the bits of `mask`.
 fn has_test_ttl(family: IpFamily, mask: u8) -> Rule {
-    let ttl = match family {
+    Rule::new().ip(family).equals(ttl(family).masked([mask]), [TEST_TTL & mask])
+}
+
+const fn ttl(family: IpFamily) -> Field {
+    match family {
         IpFamily::V4 => IPV4_TTL,
         IpFamily::V6 => IPV6_HOP_LIMIT,
-    };
-    Rule::new().ip(family).equals(ttl.masked([mask]), [TEST_TTL & mask])
+    }
 }
 
 fn from_overlay(family: IpFamily) -> Rule {

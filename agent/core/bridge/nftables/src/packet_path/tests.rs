@@ -1,4 +1,3 @@
-use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use super::*;
@@ -29,20 +28,11 @@ fn stages_are_listed_in_the_order_of_the_kernel_without_a_tie() {
 fn mark_bits_queues_and_routing_tables_do_not_overlap() {
     let bits: u32 = PACKET_MARKS.iter().map(|mark| mark.mask.count_ones()).sum();
     assert_eq!(PACKET_MARKS.iter().fold(0, |all, mark| all | mark.mask).count_ones(), bits);
-    assert_eq!(FOREIGN_MARKS.count_ones() + bits, u32::BITS);
     assert_ne!(DNS_QUEUE, HOLD_QUEUE);
 
-    let mut tables = BTreeSet::new();
-    for group in RULE_GROUPS {
-        assert!(PACKET_MARKS.contains(&group.mark) && group.tables.end <= FIRST_POD_TABLE, "{group:?}");
-        assert!(
-            group.tables.clone().chain(group.pod_tables.clone()).all(|table| tables.insert(table)),
-            "{group:?}"
-        );
-    }
-    for pair in RULE_GROUPS.windows(2) {
-        assert!(pair[0].lead > pair[1].lead && pair[0].mark != pair[1].mark, "{pair:#?}");
-    }
+    assert_eq!(EXIT_RULES.mask & OBSOLETE_RULES.mask, 0);
+    let tables = [EXIT_RULES.tables, OBSOLETE_RULES.tables, EXIT_RULES.pod_tables, FIRST_POD_TABLE..u32::MAX];
+    assert!(tables.windows(2).all(|pair| pair[0].end <= pair[1].start), "{tables:?}");
 }
 
 fn hook_name(hook: Hook) -> String {
@@ -65,23 +55,16 @@ fn write_chains(page: &mut String) -> std::fmt::Result {
 }
 
 fn write_rules(page: &mut String) -> std::fmt::Result {
+    let RuleGroup { mask, tables, pod_tables } = EXIT_RULES;
+    let tables = [tables, pod_tables].map(|range| format!("{} to {}", range.start, range.end - 1)).join(", ");
     writeln!(
         page,
-        "\n## Routing rules\n\n| priority | mark | tables | purpose and position |\n|---|---|---|---|"
-    )?;
-    for RuleGroup { mark, tables, pod_tables, lead, reason, .. } in RULE_GROUPS {
-        let ranges = [tables, pod_tables].into_iter().filter(|range| !range.is_empty()).map(|range| {
-            let (first, last) = (range.start, range.end - 1);
-            if first == last { first.to_string() } else { format!("{first} to {last}") }
-        });
-        let tables = Vec::from_iter(ranges).join(", ");
-        writeln!(page, "| N − {lead} | `{:#010x}` | {tables} | {reason} |", mark.mask)?;
-    }
-    writeln!(
-        page,
-        "| N − {POD_CIDR_RULE_LEAD} | | main | Keeps other programs' rules from taking packets for the pod CIDR. \
-         It exists only next to such rules. |\n\n\
-         N is the priority of the first rule of another program, or that of the main table.\n\n\
+        "\n## Routing rules\n\n| mark | tables | purpose |\n|---|---|---|\n\
+         | `{mask:#010x}` | {tables} | Lead marked packets to their exit node. Discard unmarked ones from a pod to the destinations \
+         of its routes, and unmarked replies. They exist only while the mesh has a route. |\n\
+         | | main | Keeps other programs' rules from taking packets for the pod CIDR. It exists only next to such rules. |\n\n\
+         Their priority is just before that of the first rule of another program, or of the main table, but never below \
+         {LOWEST_RULE_PRIORITY}.\n\n\
          Inside a pod with several networks, each interface has a rule of priority {POD_RULE_PRIORITY} for its source \
          address, and the table {FIRST_POD_TABLE} plus its index."
     )
@@ -97,6 +80,8 @@ fn write_marks(page: &mut String) -> std::fmt::Result {
         page,
         "| connection label | {FORBIDDEN_LABEL} | A change of the policies has forbidden the connection. |"
     )?;
+    let (major, minor) = (GATE_TAG >> 16, GATE_TAG & 0xffff);
+    writeln!(page, "| packet priority | `{major:x}:{minor:x}` | The tag for the gates, which remove it. |")?;
     writeln!(page, "| queue | {DNS_QUEUE} | DNS packets for FQDN policies. |")?;
     writeln!(page, "| queue | {HOLD_QUEUE} | A new container's first packets. |")
 }

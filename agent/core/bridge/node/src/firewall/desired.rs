@@ -22,7 +22,7 @@ use crate::spec::{Exposure, NodeSpec, PeerSpec};
 /// Most elements of the set `blocks`: twice the number of blocks of the mesh's range, and half of the set's
 /// size.
 const MAX_DESIRED_BLOCKS: usize = 512;
-const BROADCAST: Mac = Mac([0xff; 6]);
+pub(super) const BROADCAST: Mac = Mac([0xff; 6]);
 
 pub(crate) fn desired(spec: &NodeSpec) -> Ruleset {
     let inputs = SkeletonInputs::new(spec);

@@ -35,6 +35,7 @@ pub(crate) mod narrow_paths;
 pub(crate) mod observe;
 pub(crate) mod programs;
 pub(crate) mod render;
+pub(crate) mod tags;
 pub mod temporary_tables;
 pub(crate) mod transit;
 

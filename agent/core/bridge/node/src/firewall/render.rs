@@ -8,6 +8,7 @@
 //! `--multicast`, [`multicast`] adds rules to both tables, and with `--migrate-from`, [`old_network`] adds
 //! some to the first. So do [`gateway`], [`runtime_bridges`], [`flow_log`] unless the log is off, and [`dns`] if the agent has a DNS server.
 //! Without Kubernetes, that table also has [`translations`] and [`own_programs`].
+//! [`new_connections`] joins three of its chains.
 //! In a mesh with routes through other nodes, [`exits`] adds a few rules, and has a table of its own.
 
 mod common;
@@ -20,6 +21,7 @@ mod icmp;
 mod inputs;
 mod masquerade;
 mod multicast;
+mod new_connections;
 mod old_network;
 mod own_programs;
 mod refusals;
@@ -74,6 +76,7 @@ impl SkeletonInputs {
         if let Some(old) = self.old_network {
             old_network::extend(&mut routed, self.names, old, self.mesh_range);
         }
+        new_connections::extend(&mut routed, self);
 
         // In a bridge table, all rules must read the version of IP from the frame's EtherType.
         for rule in guard.chains.iter_mut().flat_map(|chain| &mut chain.rules) {

@@ -55,10 +55,8 @@ pub(super) fn enslave(port: Port, bridge: u32) -> Vec<u8> {
     set_link(link)
 }
 
-/// Sets the flags of a pod's port. Hairpin mode lets a pod reach itself through a Service. Learning and
-/// flooding of unicast are off, so a pod receives no frames to other pods. The port is not isolated: with
-/// `bridge-nf-call-iptables`, the kernel bridges packets that DNAT redirects to a pod on the same bridge, and
-/// isolation would drop them.
+/// Sets the flags of a pod's port. Learning and flooding of unicast are off, so a pod receives no frames to other pods.
+/// Hairpin mode is on, as the CNI configuration says. The port is not isolated, because the bridge carries multicast between pods.
 pub(super) fn port_flags(port: u32, has_multicast: bool) -> Vec<u8> {
     let mut link = LinkBridgePort::new(port)
         .hairpin(true)
@@ -76,10 +74,11 @@ pub(super) fn port_flags(port: u32, has_multicast: bool) -> Vec<u8> {
     set_link(link)
 }
 
-/// Describes a static forwarding entry of the bridge, by which frames to `mac` go to the port.
+/// Describes the forwarding entry by which the node's frames to `mac` go to the port. It is *local*, so the bridge passes
+/// those of other pods to the node instead, also while the guard is missing.
 pub(super) fn port_mac(port: u32, mac: Mac) -> NeighbourMessage {
     let mut message = bridge_entry(port, mac);
-    message.header.state = NeighbourState::Noarp;
+    message.header.state = NeighbourState::Permanent;
     message.header.flags = NeighbourFlags::Controller;
     message
 }

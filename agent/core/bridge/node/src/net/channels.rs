@@ -17,7 +17,6 @@ use weave_proto::local::status::PeerTraffic;
 use weave_proto::{Cidr, Ipv6Range, PeerName};
 
 use super::error::NetError;
-use super::fail_closed::FailClosed;
 use super::forwarding::FirewallSnapshot;
 use crate::firewall::advice::Blockage;
 use crate::firewall::{Counters, DroppedPods, RefusedSources};
@@ -29,7 +28,8 @@ pub(super) struct ReconcilerChannels {
     pub(super) bridge: watch::Sender<Option<BridgeState>>,
     pub(super) health: watch::Sender<NodeHealth>,
     pub(super) forwarding: watch::Sender<Forwarding>,
-    pub(super) policy_rules: FailClosed,
+    /// The value of [`super::PolicyNeed`].
+    pub(super) needs_policies: watch::Receiver<bool>,
 }
 
 /// A spec in two parts. Specs that differ only in their pods share the large part. So a new pod does not
@@ -110,6 +110,8 @@ pub struct NodeHealth {
     pub foreign_firewall: Vec<String>,
     /// Warnings about other programs' routes that overlap the range.
     pub foreign_routes: Vec<String>,
+    /// A warning that the node has no gates, or that they are closed.
+    pub gates: Option<String>,
     /// Whether the bridge has no room for another pod.
     pub is_bridge_full: bool,
 }

@@ -20,6 +20,8 @@
 //! (docs/adr/0011). Packets from a pod pass the bridge, where nftables checks them. If a pod's route is
 //! deleted, the route for the node's own range and the bridge's forwarding entry lead to the same port.
 //!
+//! All these routes but the first have a gate ([`super::gates`]).
+//!
 //! An external pod has an address of another IPAM plugin, outside the mesh's range. Only this node has a
 //! route to it. Other nodes see this node's address instead of the pod's.
 //!
@@ -86,7 +88,7 @@ pub(crate) fn desired(spec: &NodeSpec) -> Result<DesiredState, NetError> {
         skipped,
     };
     if let Some(range) = state.ipv6 {
-        ipv6::add_twins(&mut state, range, &spec.own_ranges);
+        ipv6::add_twins(&mut state, range);
     }
     Ok(state)
 }

@@ -11,6 +11,7 @@
 //! So each half fails closed. Without the table, no packet of a pod reaches these destinations, and no reply comes back.
 //! Without a rule, the table drops the packets that would leave outside a tunnel. docs/adr/0036-routes-fail-closed.md has the reasons.
 
+mod blocks;
 mod host_routes;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,9 +31,9 @@ use weave_nftables::{Count, FilledTable, IpFamily, SetId, TableFamily, address_f
 use weave_proto::routes::Destination;
 use weave_proto::{Cidr, PeerName};
 
+use self::blocks::{destination, merged, prefix};
 pub use self::host_routes::{RouteLookup, connected_networks, list_networks};
 use super::channels::publish;
-use super::fail_closed::{destination, merged, prefix};
 use super::ipv6;
 use super::kernel::Kernel;
 use super::policy_routing::{PolicyRouting, Target};
@@ -78,9 +79,8 @@ impl Objects {
             let route = peer.zip(spec.address).map(|(peer, own)| route_to_peer(spec, peer, own));
             add(mark, spec.mesh_range, target(kernel, route.as_ref()));
             if let Some(range) = spec.options.ipv6 {
-                let twin = route
-                    .as_ref()
-                    .and_then(|route| ipv6::twin_route(spec.options.names, route, range, false));
+                let twin =
+                    route.as_ref().and_then(|route| ipv6::twin_route(spec.options.names, route, range));
                 add(mark, range.cidr(), target(kernel, twin.as_ref()));
             }
             let device =

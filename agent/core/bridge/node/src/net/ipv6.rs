@@ -17,17 +17,17 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use weave_proto::ipv6::{IPV6_GATEWAY, IPV6_MIN_MTU, next_hop};
-use weave_proto::{Cidr, Ipv6Range, Names};
+use weave_proto::{Ipv6Range, Names};
 use weave_reporting::notes::HOW_TO_SET;
 
 use super::state::{DesiredState, Route, RouteKey};
 use super::sysctl::Sysctls;
 
-/// The metric that the kernel gives an IPv6 route without one.
-const DEFAULT_METRIC: u32 = 1024;
+/// The twin of [`RouteKey::RANGE_METRIC`]. The kernel gives an IPv6 route without a metric 1024.
+const RANGE_METRIC: u32 = 1023;
 
 /// Adds the IPv6 twin of each address, neighbour and route.
-pub(super) fn add_twins(state: &mut DesiredState, range: Ipv6Range, own_ranges: &[Cidr]) {
+pub(super) fn add_twins(state: &mut DesiredState, range: Ipv6Range) {
     let names = state.names;
     for (device, address) in state.addresses.clone() {
         if let Some(twin) = twin_address(range, address) {
@@ -47,10 +47,9 @@ pub(super) fn add_twins(state: &mut DesiredState, range: Ipv6Range, own_ranges: 
     let mut routes = Vec::new();
     for (key, route) in &state.routes {
         let Some(destination) = range.part(key.destination) else { continue };
-        // Metric 0 becomes the kernel's default. The unreachable route keeps its higher metric.
-        let twin_key = RouteKey { destination, metric: key.metric.max(DEFAULT_METRIC) };
-        let is_own_range = own_ranges.contains(&key.destination);
-        if let Some(twin) = twin_route(names, route, range, is_own_range) {
+        // The unreachable route keeps its higher metric.
+        let twin_key = RouteKey { destination, metric: key.metric.max(RANGE_METRIC) };
+        if let Some(twin) = twin_route(names, route, range) {
             routes.push((twin_key, twin));
         }
     }
@@ -67,24 +66,14 @@ fn twin_mtu(mtu: Option<u32>) -> Option<u32> {
 
 /// Returns the IPv6 twin of a route. `None` for the route to a single pod, which the route for the own range
 /// replaces, and if the gateway or its source address has no twin.
-pub(super) fn twin_route(
-    names: &Names,
-    route: &Route,
-    range: Ipv6Range,
-    is_own_range: bool,
-) -> Option<Route> {
+pub(super) fn twin_route(names: &Names, route: &Route, range: Ipv6Range) -> Option<Route> {
     Some(match route {
-        Route::Direct { device, .. } if names.is_port(device) && !is_own_range => return None,
-        Route::Direct { device, source, mtu } => {
-            // An own range can be a single address, such as one that the operator chose for a pod. In IPv4, the route to the
-            // pod's port then replaces the range's route. The twin must still lead to the bridge.
-            let device = if is_own_range { names.bridge } else { device };
-            Route::Direct {
-                device: device.to_owned(),
-                source: source.and_then(|source| twin_address(range, source)),
-                mtu: twin_mtu(*mtu),
-            }
-        }
+        Route::Direct { device, .. } if names.is_port(device) => return None,
+        Route::Direct { device, source, mtu } => Route::Direct {
+            device: device.clone(),
+            source: source.and_then(|source| twin_address(range, source)),
+            mtu: twin_mtu(*mtu),
+        },
         Route::Via { device, gateway, source, mtu } => Route::Via {
             device: device.clone(),
             gateway: next_hop(*gateway)?.into(),

@@ -12,10 +12,11 @@ use weave_proto::local::status::PeerTraffic;
 use weave_proto::{Names, PeerName};
 
 use super::error::Problem;
+use super::gates::{self, Gates, NoGates};
 use super::messages::{self, EncodeError, Indices};
 use super::observe::{self, ObservedState, Scope};
 use super::router_advertisements;
-use super::state::DesiredState;
+use super::state::{DesiredState, Route, RouteKey};
 use super::step::Step;
 use super::sysctl::{SysctlKey, Sysctls};
 use crate::firewall::render::SkeletonInputs;
@@ -29,6 +30,8 @@ pub(super) struct Kernel {
     pub(super) rtnetlink: Netlink,
     pub(super) netfilter: Netlink,
     pub(super) sysctls: Sysctls,
+    /// Once the kernel has refused a part of the gates, the node does without them.
+    pub(super) gates: Result<Gates, NoGates>,
     indices: Indices,
     /// The values of the counters when their tables were last replaced. A new table counts from zero, so
     /// these are added.
@@ -68,6 +71,7 @@ impl Kernel {
             rtnetlink: Netlink::open_route()?,
             netfilter: Netlink::open_netfilter()?,
             sysctls,
+            gates: Gates::load(),
             indices: Indices::new(),
             earlier_counters: Counters::new(),
             received: VxlanTraffic::default(),
@@ -81,7 +85,8 @@ impl Kernel {
         desired: &DesiredState,
         scope: Scope,
     ) -> Result<ObservedState, KernelError> {
-        let mut observed = observe::observe(&self.rtnetlink, &self.sysctls, desired, scope)?;
+        let mut observed =
+            observe::observe(&self.rtnetlink, &self.sysctls, desired, scope, self.gates.is_ok())?;
         observed.firewall = match scope {
             Scope::Local => firewall::observe::observe_assuming_peers(&self.netfilter, &desired.firewall)?,
             Scope::Complete => firewall::observe::observe(&self.netfilter)?,
@@ -175,7 +180,34 @@ impl Kernel {
                 self.send(step).map_err(|error| self.explain_taken_port(name, error))?;
                 self.update_index(name)
             }
+            Step::AttachGate { bridge } => self.attach_gate(step, bridge),
+            Step::AddRoute { key, route } | Step::ReplaceRoute { key, route, .. } => {
+                self.put_route(step, *key, route)
+            }
             _ => self.send(step),
+        }
+    }
+
+    fn attach_gate(&mut self, step: &Step, bridge: &str) -> Result<(), KernelError> {
+        let Ok(gates) = &self.gates else { return Ok(()) };
+        let index = self.index(bridge).ok_or_else(|| step_error(step, Errno::NODEV.into()))?;
+        match gates.attach(&self.rtnetlink, index) {
+            Err(error) if matches!(error.errno(), Some(Errno::NOENT | Errno::OPNOTSUPP)) => {
+                self.gates = Err(NoGates::Filter(error));
+                Ok(())
+            }
+            result => result,
+        }
+    }
+
+    fn put_route(&mut self, step: &Step, key: RouteKey, route: &Route) -> Result<(), KernelError> {
+        let has_gate = self.gates.is_ok() && gates::belongs_on(self.options.names, key, route);
+        match self.send(step) {
+            Err(error) if has_gate && error.errno() == Some(Errno::OPNOTSUPP) => {
+                self.gates = Err(NoGates::Routes);
+                self.send(step)
+            }
+            result => result,
         }
     }
 
@@ -207,7 +239,7 @@ impl Kernel {
 
     fn messages(&self, step: &Step) -> Result<Vec<Vec<u8>>, KernelError> {
         let has_ipv6 = |device: &str| self.sysctls.has_device_ipv6(device);
-        messages::encode_step(self.options.names, step, &self.indices, has_ipv6)
+        messages::encode_step(self.options.names, step, &self.indices, self.gates.as_ref().ok(), has_ipv6)
             .map_err(|error| step_error(step, error.into()))
     }
 

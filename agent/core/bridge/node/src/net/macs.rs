@@ -57,7 +57,7 @@ impl ChosenMacs {
         let mut found = BTreeMap::new();
         for PortNeighbour { port, address, mac } in &observed.port_neighbours {
             let is_pod = desired.ports.get(port).is_some_and(|pod| pod.address == *address);
-            if is_pod && observed.port_macs.contains(&(port.clone(), *mac)) {
+            if is_pod && observed.port_macs.contains_key(&(port.clone(), *mac)) {
                 found.insert(port.clone(), *mac);
             }
         }

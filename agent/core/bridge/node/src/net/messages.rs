@@ -24,6 +24,7 @@ use weave_kernel::uapi::RTAX_MTU;
 use weave_proto::{Cidr, Names};
 
 use super::bridge::{self, Port, enslave, port_flags, port_mac, with_bridge_mode};
+use super::gates::{self, Gates};
 use super::link_messages::{bridge_entry, create, new_link, no_ipv6_addresses, set_link};
 use super::state::{Device, DeviceKind, Route, RouteKey};
 use super::step::{DeviceChange, Step};
@@ -65,16 +66,26 @@ pub(super) fn encode_step(
     names: &Names,
     step: &Step,
     indices: &Indices,
+    gates: Option<&Gates>,
     has_ipv6: impl Fn(&str) -> bool,
 ) -> Result<Vec<Vec<u8>>, EncodeError> {
     let index = |device: &str| index_of(indices, device);
+    let new_route = |key, route| {
+        let mut message = route_message(key, route, indices)?;
+        if let Some(gates) = gates.filter(|_| gates::belongs_on(names, key, route)) {
+            gates.put_on(key, &mut message);
+        }
+        Ok::<_, EncodeError>(NewRoute(message))
+    };
     let message = match step {
-        Step::Sysctl { .. } | Step::Firewall(_) => return Err(EncodeError::NotRtnetlink),
+        Step::Sysctl { .. } | Step::Firewall(_) | Step::AttachGate { .. } => {
+            return Err(EncodeError::NotRtnetlink);
+        }
         Step::CreateDevice { name, device } => return create_device(names, name, device),
         Step::AdjustDevice { name, change } => return Ok(adjustments(index(name)?, change)),
         Step::AddAddress { device, address } => create(NewAddress(address_message(index(device)?, *address))),
-        Step::AddRoute { key, route } => create(NewRoute(route_message(*key, route, indices)?)),
-        Step::ReplaceRoute { key, route, .. } => put(NewRoute(route_message(*key, route, indices)?)),
+        Step::AddRoute { key, route } => create(new_route(*key, route)?),
+        Step::ReplaceRoute { key, route, .. } => put(new_route(*key, route)?),
         Step::AddRule { destination, priority } => create(NewRule(rule(*destination, *priority))),
         Step::PutNeighbour { device, address, mac } => {
             put(NewNeighbour(neighbour(index(device)?, *address, Some(*mac))))

@@ -19,8 +19,8 @@ use super::channels::{
     AttachRequest, BridgeState, DetachRequest, NodeHealth, ReconcilerChannels, Request, SharedSpec, publish,
 };
 use super::error::NetError;
-use super::fail_closed::FailClosed;
 use super::forwarding::FirewallSnapshot;
+use super::gates::PolicyNeed;
 use super::reconciler;
 use super::sysctl::{self, Sysctls};
 use crate::firewall::advice::Blockage;
@@ -52,7 +52,7 @@ pub struct NodeNetwork {
     bridge: watch::Receiver<Option<BridgeState>>,
     health: watch::Receiver<NodeHealth>,
     forwarding: watch::Receiver<Forwarding>,
-    policy_rules: FailClosed,
+    policy_need: PolicyNeed,
 }
 
 impl NodeNetwork {
@@ -64,17 +64,17 @@ impl NodeNetwork {
         let (bridge_sender, bridge) = watch::channel(None);
         let (health_sender, health) = watch::channel(NodeHealth::default());
         let (forwarding_sender, forwarding) = watch::channel(Forwarding::default());
-        let policy_rules = FailClosed::for_policies()?;
+        let policy_need = PolicyNeed::default();
         let channels = ReconcilerChannels {
             spec: spec_receiver,
             requests: request_receiver,
             bridge: bridge_sender,
             health: health_sender,
             forwarding: forwarding_sender,
-            policy_rules: policy_rules.clone(),
+            needs_policies: policy_need.watch(),
         };
         reconciler::start(Sysctls::new(&settings.sysctl_root), channels)?;
-        Ok(Self { spec, requests, bridge, health, forwarding, policy_rules })
+        Ok(Self { spec, requests, bridge, health, forwarding, policy_need })
     }
 
     /// Sets the desired state. If specs follow each other quickly, only the newest may be applied.
@@ -103,9 +103,9 @@ impl NodeNetwork {
         self.forwarding.clone()
     }
 
-    /// Returns the routing rules that keep network policies in force while their table is missing.
-    pub fn policy_rules(&self) -> FailClosed {
-        self.policy_rules.clone()
+    /// Returns the value that keeps the gates closed until the table of the network policies is back.
+    pub fn policy_need(&self) -> PolicyNeed {
+        self.policy_need.clone()
     }
 
     /// Returns the address to which the node translates `address`. A container can have additional addresses,

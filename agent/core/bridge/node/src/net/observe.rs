@@ -18,14 +18,15 @@ use weave_proto::{Cidr, Names};
 pub use self::devices::device_by_name;
 pub(super) use self::devices::names_by_index;
 pub use self::devices::{ObservedDevice, PortFlags, Shape, Snooping, devices};
+pub(crate) use self::neighbours::EntryKind;
 pub use self::neighbours::tunnels;
 use self::neighbours::{Neighbour, neighbours, port_macs};
 pub(super) use self::routes::{RouteAttributes, own_routes};
-use super::listings;
 use super::messages::Indices;
 use super::rules::RoutingRules;
 use super::state::{DesiredState, Route, RouteKey, TUNNEL_DEVICES};
 use super::sysctl::{SysctlKey, Sysctls};
+use super::{gates, listings};
 use crate::firewall;
 
 mod devices;
@@ -63,8 +64,10 @@ pub(crate) struct ObservedState {
     pub port_neighbours: BTreeSet<PortNeighbour>,
     /// Forwarding entries of VXLAN devices: the underlay address for a MAC address.
     pub tunnels: BTreeMap<(&'static str, Mac), IpAddr>,
-    /// Static forwarding entries of the bridge: port and MAC address.
-    pub port_macs: BTreeSet<(String, Mac)>,
+    /// The bridge's forwarding entries that a program has added, by port and MAC address.
+    pub port_macs: BTreeMap<(String, Mac), EntryKind>,
+    /// Whether the bridge lacks a gate that it could have.
+    pub lacks_gate: bool,
     /// Those of the desired settings that exist.
     pub sysctls: BTreeMap<SysctlKey, String>,
     pub kernel_has_ipv6: bool,
@@ -136,7 +139,7 @@ impl ObservedState {
                 self.addresses.extend(addresses(netlink, name, device.index, family)?);
             }
             if name == names.bridge {
-                self.port_macs = port_macs(netlink, device.index, &names_by_index(&self.devices))?;
+                self.port_macs = port_macs(netlink, device.index, &self.devices)?;
             } else if scope == Scope::Complete && matches!(device.shape, Shape::Vxlan { .. }) {
                 let entries = tunnels(netlink, device.index)?;
                 self.tunnels.extend(entries.into_iter().map(|(mac, underlay)| ((name, mac), underlay)));
@@ -176,10 +179,15 @@ impl ObservedState {
     }
 
     /// Reads the agent's routes, except on the `skipped` devices.
-    fn read_routes(&mut self, netlink: &Netlink, skipped: &[u32]) -> Result<(), KernelError> {
+    fn read_routes(
+        &mut self,
+        netlink: &Netlink,
+        skipped: &[u32],
+        gated: Option<&Names>,
+    ) -> Result<(), KernelError> {
         let by_index = names_by_index(&self.devices);
         for &family in IpFamily::enabled(self.kernel_has_ipv6) {
-            self.routes.extend(own_routes(netlink, &by_index, skipped, family)?);
+            self.routes.extend(own_routes(netlink, &by_index, skipped, family, gated)?);
         }
         Ok(())
     }
@@ -224,6 +232,7 @@ pub(super) fn observe(
     sysctls: &Sysctls,
     desired: &DesiredState,
     scope: Scope,
+    has_gates: bool,
 ) -> Result<ObservedState, KernelError> {
     let kernel_has_ipv6 = sysctls.has_ipv6();
     let mut observed =
@@ -236,7 +245,10 @@ pub(super) fn observe(
 
     let skipped = observed.skipped_devices(scope);
     observed.read_neighbours(netlink, desired.names, families, &skipped)?;
-    observed.read_routes(netlink, &skipped)?;
+    observed.read_routes(netlink, &skipped, has_gates.then_some(desired.names))?;
+    if has_gates && let Some(bridge) = observed.devices.get(desired.names.bridge) {
+        observed.lacks_gate = !gates::is_at_bridge(netlink, bridge.index)?;
+    }
     if scope == Scope::Local {
         observed.assume_peers(desired);
     }

@@ -197,8 +197,13 @@ pub fn find_all(names: &Names, range: Cidr) -> Result<Vec<Overlap>, KernelError>
 /// Like [`find_conflict`], but `None` if the node already has a route of the agent for the range. Pods may use it
 /// then.
 pub fn find_if_unused(names: &Names, range: Cidr) -> Result<Option<Overlap>, KernelError> {
-    let own =
-        observe::own_routes(&Netlink::open_route()?, &BTreeMap::new(), &[], IpFamily::of(range.first()))?;
+    let own = observe::own_routes(
+        &Netlink::open_route()?,
+        &BTreeMap::new(),
+        &[],
+        IpFamily::of(range.first()),
+        None,
+    )?;
     if own.iter().any(|(key, _)| key.destination == range) {
         Ok(None)
     } else {

@@ -5,7 +5,7 @@
 //!
 //! 1. The unreachable route, so that no later step can let a packet bypass the overlay.
 //! 2. The firewall: the anti-spoofing filter before ports, the rules that accept a peer before its routes.
-//! 3. Devices, their settings and addresses.
+//! 3. Devices, their settings, the bridge's gate, and addresses.
 //! 4. Neighbours and forwarding entries, then the routes that need them, and the routing rule.
 //! 5. Ports of pods, each with the route to it.
 //! 6. Removals. Elements of nftables sets are the last.
@@ -25,7 +25,7 @@ use weave_proto::Names;
 
 use self::device_match::DeviceMatch;
 pub(crate) use self::pod::{attach_port, detach_port, steps_for_pod};
-use super::observe::{ObservedAddress, ObservedState, PortFlags, PortNeighbour, Shape};
+use super::observe::{EntryKind, ObservedAddress, ObservedState, PortFlags, PortNeighbour, Shape};
 use super::state::{DesiredState, Device, DeviceKind, PodAddresses, Route, RouteKey, TUNNEL_DEVICES};
 use super::step::Step;
 use super::sysctl::SysctlKey;
@@ -61,6 +61,7 @@ pub(crate) fn plan(desired: &DesiredState, observed: &ObservedState) -> Plan {
     planner.push_firewall(firewall::replacement_or_additions(&desired.firewall, &observed.firewall));
     planner.ensure_devices();
     planner.ensure_sysctls();
+    planner.ensure_gate();
     planner.ensure_addresses();
     planner.ensure_neighbours();
     planner.ensure_tunnels();
@@ -210,6 +211,13 @@ impl<'a> Planner<'a> {
             .unwrap_or(steps.len())
     }
 
+    fn ensure_gate(&mut self) {
+        let bridge = self.desired.names.bridge;
+        if self.is_usable(bridge) && (self.observed.lacks_gate || !self.is_kept(bridge)) {
+            self.push(Step::AttachGate { bridge });
+        }
+    }
+
     fn ensure_addresses(&mut self) {
         for &(device, address) in &self.desired.addresses {
             let is_same = |found: &ObservedAddress| {
@@ -293,7 +301,7 @@ impl<'a> Planner<'a> {
             if !enslaved || found.port_flags != PortFlags::of_pod(has_multicast) {
                 self.push(Step::SetPortFlags { port: port.clone(), has_multicast });
             }
-            if !enslaved || !self.observed.port_macs.contains(&(port.clone(), mac)) {
+            if !enslaved || self.observed.port_macs.get(&(port.clone(), mac)) != Some(&EntryKind::Local) {
                 self.push(Step::PutPortMac { port: port.clone(), mac });
             }
             if !self.observed.port_neighbours.contains(&PortNeighbour { port: port.clone(), address, mac }) {
@@ -345,7 +353,7 @@ impl<'a> Planner<'a> {
         }
 
         let names = self.desired.names;
-        for (port, mac) in &self.observed.port_macs {
+        for (port, mac) in self.observed.port_macs.keys() {
             let is_desired = self.desired.ports.get(port).is_some_and(|pod| pod.mac == *mac);
             if self.is_kept(names.bridge) && names.is_port(port) && !is_desired {
                 self.push(Step::DeletePortMac { port: port.clone(), mac: *mac });

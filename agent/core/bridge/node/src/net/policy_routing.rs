@@ -18,19 +18,18 @@ use weave_kernel::names::ROUTE_PROTOCOL;
 use weave_kernel::netlink::route::{invalid_route, output_index_of};
 use weave_kernel::{ChangeRequest, KernelError, Netlink};
 use weave_nftables::IpFamily;
-use weave_nftables::packet_path::RuleGroup;
+use weave_nftables::packet_path::{OBSOLETE_RULES, RuleGroup};
 use weave_proto::Cidr;
 
 use super::listings::{self, address_family};
 use super::messages::mtu_metrics;
 use super::observe::RouteAttributes;
 use super::rules::{MarkRule, RoutingRules};
+use super::sysctl::{self, Sysctls};
 
 const OWN_PROTOCOL: RouteProtocol = RouteProtocol::Other(ROUTE_PROTOCOL);
 /// The position of the table in a route's header. All tables above 255 have the same value there.
 const TABLE_AT: usize = 4;
-/// The index of `lo` in every network namespace.
-const LOOPBACK_INDEX: u32 = 1;
 
 /// Where a route leads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,14 +37,7 @@ pub(super) enum Target {
     Throw,
     Blackhole,
     Unreachable,
-    /// Discards the IPv4 packets from and to an address. The route has the type `multicast`, which the kernel accepts
-    /// neither for the destination of a unicast packet nor, whatever `rp_filter` is, for its source.
-    Martian,
-    Tunnel {
-        device: u32,
-        gateway: Option<IpAddr>,
-        mtu: Option<u32>,
-    },
+    Tunnel { device: u32, gateway: Option<IpAddr>, mtu: Option<u32> },
 }
 
 /// The routes by their table and their destination.
@@ -129,12 +121,10 @@ impl PolicyRouting {
         family: IpFamily,
         found: &RoutingRules,
     ) -> Result<Vec<ChangeRequest>, KernelError> {
-        let priority = found.priority_for(self.group);
+        let priority = found.priority();
         let wanted = self.rules.get(&family).map(Vec::as_slice).unwrap_or_default();
         let old: Vec<_> = found.of_group(self.group).collect();
-        if old.iter().copied().eq(wanted.iter().map(|rule| (priority, rule)))
-            && !found.is_too_early(self.group)
-        {
+        if old.iter().copied().eq(wanted.iter().map(|rule| (priority, rule))) {
             return Ok(Vec::new());
         }
         if !found.are_supported() {
@@ -157,6 +147,15 @@ impl PolicyRouting {
         }
         Ok(changes)
     }
+}
+
+/// Removes the [`OBSOLETE_RULES`] of the calling thread's network namespace. Must precede any change of the nftables tables.
+///
+/// # Errors
+/// Returns an error if the kernel refuses.
+pub fn remove_obsolete_rules() -> Result<(), KernelError> {
+    let families = IpFamily::enabled(Sysctls::new(sysctl::ROOT.as_ref()).has_ipv6());
+    PolicyRouting::new(&OBSOLETE_RULES).install(&Netlink::open_route()?, families).map(drop)
 }
 
 fn rule_message(family: IpFamily, priority: u32, rule: &MarkRule) -> RuleMessage {
@@ -196,9 +195,6 @@ fn route_message(key: (u32, Cidr), target: Target) -> Result<RouteMessage, Kerne
         Target::Throw => route.kind(RouteType::Throw).build(),
         Target::Blackhole => route.kind(RouteType::BlackHole).build(),
         Target::Unreachable => route.kind(RouteType::Unreachable).build(),
-        Target::Martian => {
-            route.kind(RouteType::Multicast).scope(RouteScope::Link).output_interface(LOOPBACK_INDEX).build()
-        }
         Target::Tunnel { device, gateway, mtu } => {
             let route = if gateway.is_some() { route.onlink() } else { route.scope(RouteScope::Link) };
             let mut message = route.output_interface(device).build();
@@ -216,7 +212,7 @@ fn route_deletion(key: (u32, Cidr)) -> Result<ChangeRequest, KernelError> {
 }
 
 /// Lists the routes in the tables of a group.
-pub(super) fn observe_routes(
+fn observe_routes(
     rtnetlink: &Netlink,
     group: &RuleGroup,
     families: &[IpFamily],
@@ -235,7 +231,6 @@ pub(super) fn observe_routes(
                 RouteType::Throw => Target::Throw,
                 RouteType::BlackHole => Target::Blackhole,
                 RouteType::Unreachable => Target::Unreachable,
-                RouteType::Multicast => Target::Martian,
                 _ => Target::Tunnel { device: output_index_of(&message).unwrap_or(0), gateway, mtu },
             };
             let is_own = message.header.protocol == OWN_PROTOCOL

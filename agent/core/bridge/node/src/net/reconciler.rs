@@ -13,6 +13,7 @@
 //! | the kernel reports a change of a pod's port | a pass unless an attach or a detach explains it ([`ports`]) |
 //! | the kernel reports another change of devices, addresses, routes or neighbours ([`RouteWatch`]) | a pass |
 //! | the kernel reports a change of the agent's nftables tables ([`FirewallWatch`]) | a pass if they differ |
+//! | the table of the policies is back, while the gates are closed ([`super::gates`]) | a pass |
 //! | reports were lost, because the socket has overflowed | the same as after a report |
 //! | the number of nftables transactions has changed | a listing of other programs' chains |
 //! | the kernel reports a changed rule of another firewall ([`ForeignRuleWatch`]) | a probe of that firewall |
@@ -44,7 +45,6 @@ use self::schedule::Schedule;
 use super::channels::{ReconcilerChannels, Request, publish};
 use super::error::NetError;
 use super::exits::Exits;
-use super::fail_closed::{FailClosed, Protection};
 use super::forwarding::ForeignFirewalls;
 use super::kernel::Kernel;
 use super::macs::ChosenMacs;
@@ -56,7 +56,7 @@ use super::sysctl::Sysctls;
 use super::transit::Transit;
 use super::watch::{Changed, FirewallWatch, ForeignRuleWatch, RouteWatch, WatchFilter};
 use super::{desired, excerpt};
-use crate::firewall::{self, dynamic_sets, temporary_tables};
+use crate::firewall::{self, dynamic_sets, tags, temporary_tables};
 use crate::spec::NodeSpec;
 
 mod attach;
@@ -70,6 +70,9 @@ mod specs;
 
 /// Most requests that are handled together. The pods among them are added to the guard in one transaction.
 const MAX_REQUESTS: usize = 128;
+
+const CLOSED_GATES: &str = "this node's pods are cut off until the agent has restored the rules for network policies, which \
+                            another program has deleted";
 
 /// Starts the thread, and waits until its sockets are open.
 pub(super) fn start(sysctls: Sysctls, channels: ReconcilerChannels) -> Result<(), NetError> {
@@ -136,7 +139,8 @@ struct Reconciler {
     /// The bridges of Docker and podman at the last observation.
     runtime_bridges: BTreeSet<String>,
     exits: Exits,
-    closed_node_rules: FailClosed,
+    /// Whether the last pass has left the gates closed, because the table of the policies was missing.
+    awaits_policies: bool,
     health: Health,
 }
 
@@ -151,6 +155,7 @@ enum Event {
     Requests(Vec<Request>),
     RoutesChanged(Changed),
     FirewallChanged,
+    PoliciesChanged,
     CheckDue,
     /// All handles are dropped.
     End,
@@ -160,14 +165,11 @@ impl Reconciler {
     fn open(sysctls: Sysctls, channels: ReconcilerChannels) -> Result<Self, NetError> {
         let kernel = Kernel::open(sysctls)?;
         let firewall_watch = FirewallWatch::open(firewall::elements::TABLE, &kernel.netfilter)?;
-        let closed_node_rules = FailClosed::open(Protection::ClosedNode)?;
-        let own_ports =
-            vec![kernel.rtnetlink.port()?, closed_node_rules.port()?, channels.policy_rules.port()?];
         Ok(Self {
-            closed_node_rules,
+            awaits_policies: false,
             exits: Exits::open(&kernel, channels.forwarding.clone()),
             channels,
-            route_watch: RouteWatch::open(own_ports)?,
+            route_watch: RouteWatch::open(kernel.rtnetlink.port()?)?,
             foreign_rule_watch: ForeignRuleWatch::open(&kernel.netfilter)?,
             kernel,
             watch_filter: WatchFilter::default(),
@@ -197,6 +199,7 @@ impl Reconciler {
                     self.follow_forwarding_switch();
                 }
                 Event::FirewallChanged => self.on_firewall_change(),
+                Event::PoliciesChanged => self.apply_own_change(),
                 Event::CheckDue => {}
                 Event::End => return,
             }
@@ -241,6 +244,7 @@ impl Reconciler {
         tokio::select! {
             biased;
             changed = self.channels.spec.changed() => changed.map_or(Event::End, |()| Event::NewSpec),
+            Ok(()) = self.channels.needs_policies.changed(), if self.awaits_policies => Event::PoliciesChanged,
             requests = receive(&mut self.channels.requests) => requests.map_or(Event::End, Event::Requests),
             () = tokio::time::sleep_until(next_check), if has_spec => Event::CheckDue,
             changed = self.route_watch.changed(&self.watch_filter), if has_spec => Event::RoutesChanged(changed),
@@ -319,6 +323,7 @@ impl Reconciler {
         let has_changed = || {
             self.transit.has_filter_changed(&self.kernel)
                 || self.exits.has_table_changed(&self.kernel)
+                || matches!(tags::are_in_kernel(&self.kernel.netfilter, self.kernel.options.names), Ok(false))
                 || temporary_tables::unused(&self.kernel.netfilter).is_ok_and(|tables| !tables.is_empty())
         };
         self.transit.has_switch_changed(&self.kernel.sysctls)
@@ -338,7 +343,7 @@ impl Reconciler {
     /// Finds out and publishes whether another program's firewall has begun or ceased to drop the packets of
     /// pods. Does nothing until the spec is applied, because the test packets need the agent's own objects.
     fn update_foreign_firewalls(&mut self, changes: TableChanges, now: Instant) {
-        if !self.health.is_applied() {
+        if !self.health.is_applied() || self.awaits_policies {
             return;
         }
         let may_have_changed = changes != TableChanges::NoneNoticed
@@ -429,7 +434,11 @@ impl Reconciler {
     }
 
     fn publish_health(&self) {
-        publish(&self.channels.health, self.health.snapshot(self.foreign_firewalls.warnings()));
+        let gates = match &self.kernel.gates {
+            Ok(_) => self.awaits_policies.then(|| CLOSED_GATES.to_owned()),
+            Err(reason) => Some(reason.warning()),
+        };
+        publish(&self.channels.health, self.health.snapshot(self.foreign_firewalls.warnings(), gates));
     }
 }
 

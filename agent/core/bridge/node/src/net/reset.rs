@@ -9,8 +9,8 @@ use std::io;
 use weave_kernel::names::{MULTICAST_VXLAN, TUN, VXLAN, VXLAN6};
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::packet_path::{
-    CHECK_TABLE, DOCTOR_TABLE, HOLD_TABLE, POLICY_TABLE, PORTS_TABLE, PROBE_TABLE, ROUTES_TABLE, RULE_GROUPS,
-    TABLE, TRANSIT_TABLE,
+    CHECK_TABLE, DOCTOR_TABLE, EXIT_RULES, GATES_TABLE, HOLD_TABLE, OBSOLETE_RULES, POLICY_TABLE,
+    PORTS_TABLE, PROBE_TABLE, ROUTES_TABLE, TABLE, TRANSIT_TABLE,
 };
 use weave_nftables::{Batch, IpFamily, TableFamily};
 use weave_proto::Names;
@@ -95,7 +95,7 @@ impl Remover<'_> {
     /// Returns the keys of the `unreachable` routes, which stay.
     fn remove_routes_except_unreachable(&mut self, family: IpFamily) -> Vec<RouteKey> {
         let by_index = self.indices.iter().map(|(name, &index)| (index, name.clone())).collect();
-        let routes = match observe::own_routes(&self.rtnetlink, &by_index, &[], family) {
+        let routes = match observe::own_routes(&self.rtnetlink, &by_index, &[], family, None) {
             Ok(routes) => routes,
             Err(error) => {
                 self.report.errors.push(error);
@@ -134,9 +134,11 @@ impl Remover<'_> {
     }
 
     fn remove_rule_groups(&mut self, families: &[IpFamily]) {
-        for group in RULE_GROUPS {
+        for group in [&EXIT_RULES, &OBSOLETE_RULES] {
             match PolicyRouting::new(group).install(&self.rtnetlink, families) {
-                Ok(true) => self.report.removed.push(format!("routing rules and tables for {}", group.name)),
+                Ok(true) => {
+                    self.report.removed.push(format!("routing rules and tables from {}", group.tables.start))
+                }
                 Ok(false) => {}
                 Err(error) => self.report.errors.push(error),
             }
@@ -145,7 +147,16 @@ impl Remover<'_> {
 
     fn remove_tables(&mut self) {
         self.remove_table(TableFamily::Inet, ROUTES_TABLE);
-        for name in [TABLE, POLICY_TABLE, HOLD_TABLE, PORTS_TABLE, PROBE_TABLE, CHECK_TABLE, DOCTOR_TABLE] {
+        for name in [
+            GATES_TABLE,
+            TABLE,
+            POLICY_TABLE,
+            HOLD_TABLE,
+            PORTS_TABLE,
+            PROBE_TABLE,
+            CHECK_TABLE,
+            DOCTOR_TABLE,
+        ] {
             for table_family in TABLE_FAMILIES {
                 self.remove_table(table_family, name);
             }

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use weave_kernel::names::{TUN, UNREACHABLE_METRIC, VXLAN, VXLAN6};
 use weave_proto::ports::DNS_ADDRESS;
 
+use super::gates;
 use super::state::{Route, RouteKey};
 use super::validate::MIN_MTU;
 use crate::spec::{NodeSpec, PeerSpec};
@@ -16,13 +17,13 @@ pub(super) fn routes(spec: &NodeSpec) -> BTreeMap<RouteKey, Route> {
         for peer in &spec.peers {
             let route = route_to_peer(spec, peer, source);
             for &destination in peer.ranges.iter() {
-                routes.insert(RouteKey { destination, metric: 0 }, route.clone());
+                routes.insert(RouteKey::range(destination), route.clone());
             }
         }
 
         let to_bridge = Route::on_device(spec.options.names.bridge, Some(source));
         for &destination in &spec.own_ranges {
-            routes.insert(RouteKey { destination, metric: 0 }, to_bridge.clone());
+            routes.insert(RouteKey::range(destination), to_bridge.clone());
         }
         if spec.options.serves_dns {
             // With this route, the node's own queries have a source address that the DNS server accepts.
@@ -30,6 +31,7 @@ pub(super) fn routes(spec: &NodeSpec) -> BTreeMap<RouteKey, Route> {
         }
     }
 
+    routes.insert(gates::SWITCH, Route::on_device(spec.options.names.bridge, None));
     for pod in &spec.pods {
         routes.insert(RouteKey::host(pod.address), Route::on_device(&pod.host_interface, spec.address));
     }

@@ -4,13 +4,12 @@
 //! rule `to RANGE lookup main` for the mesh's range before the first such rule.
 //!
 //! No fixed priority would stay first, because the kernel puts a new rule without a priority before all
-//! others. A node without rules of other programs gets no rule from the agent, because rules slow down every
+//! others. So the priority follows the rules that other programs have now. A node without rules of other programs gets no rule from the agent, because rules slow down every
 //! route lookup.
 
 #![expect(clippy::wildcard_enum_match_arm, reason = "the kernel adds messages and attributes")]
 
 use std::net::IpAddr;
-use std::ops::Range;
 
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::route::RouteProtocol;
@@ -19,7 +18,7 @@ use rustix::io::Errno;
 use weave_kernel::names::ROUTE_PROTOCOL;
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::IpFamily;
-use weave_nftables::packet_path::{POD_CIDR_RULE_LEAD, RULE_GROUPS, RuleGroup};
+use weave_nftables::packet_path::{LOWEST_RULE_PRIORITY, RuleGroup};
 use weave_proto::Cidr;
 
 use super::listings::{LOCAL_TABLE, address_family};
@@ -95,40 +94,25 @@ impl RoutingRules {
     /// Returns the rules of a group with their priorities, in the kernel's order.
     pub(super) fn of_group(&self, group: &RuleGroup) -> impl Iterator<Item = (u32, &MarkRule)> {
         let rules = self.marked.iter().map(|(priority, rule)| (*priority, rule));
-        rules.filter(|(_, rule)| rule.mask & group.mark.mask != 0)
+        rules.filter(|(_, rule)| rule.mask & group.mask != 0)
     }
 
-    /// Returns the priority that the rules of a group must have.
-    pub(super) fn priority_for(&self, group: &RuleGroup) -> u32 {
-        let local = self.local.unwrap_or(0);
-        let foreign = self.foreign.iter().copied().filter(|&other| other > local);
-        // The rule for the pod CIDR keeps its priority when another program's rule is gone, and no group may follow it.
-        let own = self.own.iter().map(|rule| rule.priority + POD_CIDR_RULE_LEAD);
-        foreign.chain(own).fold(MAIN_PRIORITY, u32::min).saturating_sub(group.lead).max(local)
+    /// Returns the priority that the agent's rules must have: just before those of other programs, or the main table.
+    pub(super) fn priority(&self) -> u32 {
+        self.first_foreign().unwrap_or(MAIN_PRIORITY) - 1
     }
 
-    /// Returns whether a rule of a group precedes one that must come earlier. Several groups have the same priority if
-    /// another program leaves them no room.
-    pub(super) fn is_too_early(&self, group: &RuleGroup) -> bool {
-        let is_of = |group: &RuleGroup, rule: &MarkRule| rule.mask & group.mark.mask != 0;
-        let priority = self.priority_for(group);
-        let tied = self.marked.iter().filter(|(other, _)| *other == priority).map(|(_, rule)| rule);
-        let earlier = || RULE_GROUPS.iter().filter(|other| other.lead > group.lead);
-        tied.skip_while(|rule| !is_of(group, rule)).any(|rule| earlier().any(|other| is_of(other, rule)))
+    /// Returns the priority of the first rule of another program that the agent's can precede, if it applies before the
+    /// main table. Lower numbers apply first.
+    fn first_foreign(&self) -> Option<u32> {
+        // The rule for the local table must apply before the agent's.
+        let lowest = self.local.unwrap_or(0).max(LOWEST_RULE_PRIORITY);
+        self.foreign.iter().copied().filter(|&other| lowest < other && other < MAIN_PRIORITY).min()
     }
 
     /// Returns whether the kernel has policy routing. It then has rules of its own.
     pub(super) const fn are_supported(&self) -> bool {
         self.local.is_some() || !self.foreign.is_empty()
-    }
-
-    /// Returns the priorities at which a rule precedes those of other programs and the main table. Only rules that
-    /// the agent's can precede count.
-    fn priorities(&self) -> Range<u32> {
-        // Lower numbers apply first. The agent's rule must not precede the rule for the local table,
-        // nor take priority 0, which is the kernel's own place for that rule.
-        let lowest = self.local.unwrap_or(0).max(1);
-        lowest..self.foreign.iter().copied().filter(|&other| other > lowest).fold(MAIN_PRIORITY, u32::min)
     }
 
     fn add(&mut self, message: &RuleMessage) {
@@ -165,25 +149,16 @@ impl RoutingRules {
         }
     }
 
-    /// Returns the steps after which the agent has exactly one rule, before those of other programs. Only rules
-    /// that the agent's can precede, and that apply before the main table, count. Without such a rule, the
+    /// Returns the steps after which the agent has exactly one rule, before those of other programs. Without such rules, the
     /// steps remove the agent's.
     pub(super) fn steps(&self, mesh_range: Cidr) -> Vec<Step> {
-        let priorities = self.priorities();
-        if priorities.end == MAIN_PRIORITY {
-            return self.removals().collect();
-        }
-
-        for &rule in &self.own {
-            if rule.destination == mesh_range && priorities.contains(&rule.priority) {
-                return self.own.iter().filter(|&&other| other != rule).map(OwnRule::deletion).collect();
-            }
-        }
-
-        let mut steps =
-            vec![Step::AddRule { destination: mesh_range, priority: priorities.end - POD_CIDR_RULE_LEAD }];
-        steps.extend(self.removals());
-        steps
+        let wanted =
+            self.first_foreign().map(|_| OwnRule { destination: mesh_range, priority: self.priority() });
+        let missing = wanted.filter(|rule| !self.own.contains(rule));
+        let addition =
+            missing.map(|OwnRule { destination, priority }| Step::AddRule { destination, priority });
+        let obsolete = self.own.iter().filter(|&&rule| Some(rule) != wanted);
+        addition.into_iter().chain(obsolete.map(OwnRule::deletion)).collect()
     }
 
     /// Returns the steps that delete the agent's rules.

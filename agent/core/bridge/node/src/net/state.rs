@@ -123,6 +123,14 @@ pub(crate) enum Route {
 }
 
 impl RouteKey {
+    /// The metric of the routes to ranges. An agent that knows no gates ([`super::gates`]) uses 0, and so deletes them.
+    pub(super) const RANGE_METRIC: u32 = 1;
+
+    /// Returns the key of the route to a range of this node or of a peer.
+    pub(super) const fn range(destination: Cidr) -> Self {
+        Self { destination, metric: Self::RANGE_METRIC }
+    }
+
     /// Returns the key of the route to one address.
     pub(super) const fn host(address: IpAddr) -> Self {
         Self { destination: Cidr::host(address), metric: 0 }

@@ -27,6 +27,8 @@ pub(crate) enum Step {
     AdjustDevice { name: &'static str, change: DeviceChange },
     /// Deletes a device.
     DeleteDevice { name: String, reason: String },
+    /// Gives the bridge its gate.
+    AttachGate { bridge: &'static str },
     /// Adds the node's address.
     AddAddress { device: &'static str, address: IpAddr },
     /// Deletes an address.
@@ -89,7 +91,8 @@ impl Step {
     pub(crate) fn device(&self, names: &Names) -> Option<&str> {
         match self {
             Self::CreateDevice { name, .. } | Self::AdjustDevice { name, .. } => Some(name),
-            Self::AddAddress { device, .. }
+            Self::AttachGate { bridge: device }
+            | Self::AddAddress { device, .. }
             | Self::DeleteAddress { device, .. }
             | Self::DeleteNeighbour { device, .. }
             | Self::PutTunnel { device, .. }
@@ -199,6 +202,7 @@ impl fmt::Display for Step {
             Self::CreateDevice { name, device } => write!(f, "create the device {name} (MTU {})", device.mtu),
             Self::AdjustDevice { name, change } => write!(f, "adjust the device {name} ({change})"),
             Self::DeleteDevice { name, reason } => write!(f, "remove the device {name} ({reason})"),
+            Self::AttachGate { bridge } => write!(f, "add the gate to {bridge}"),
             Self::AddAddress { device, address } => write!(f, "add address {address} to {device}"),
             Self::DeleteAddress { device, address, prefix } => {
                 write!(f, "remove address {address}/{prefix} from {device}")

@@ -97,6 +97,7 @@ impl NodeSync {
     fn warnings(&self, health: &NodeHealth, counters: &Counters) -> Vec<String> {
         let mut warnings = health.foreign_firewall.clone();
         warnings.extend(health.foreign_routes.iter().cloned());
+        warnings.extend(health.gates.clone());
         warnings.extend(self.handles.flow_cache.steering_warning());
         if let Err(store_is_gone) = self.handles.presence.check() {
             warnings.push(store_is_gone.to_string());

@@ -165,8 +165,8 @@ async fn run_agent(data_dir: &Path, pods: u32) {
     let server = TestServer::start(move |line| reply(line, served.load(Ordering::Relaxed))).await;
     let (sender, changes) = mpsc::channel(1024);
     let (announced, new_pods) = (mpsc::channel(1).1, mpsc::channel(1).0);
-    let routing_rules = weave_node::net::FailClosed::for_policies().unwrap();
-    let inputs = Inputs { changes, announced, new_pods, routing_rules, notes: Notes::default() };
+    let policy_need = weave_node::net::PolicyNeed::default();
+    let inputs = Inputs { changes, announced, new_pods, policy_need, notes: Notes::default() };
     let (engine, handle) = PolicyEngine::new(data_dir, &weave_proto::names::USUAL, inputs).unwrap();
     let (shutdown, stops) = watch::channel(false);
     let _engine = task::spawn("policy engine", engine.run(stops));

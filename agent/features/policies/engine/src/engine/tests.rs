@@ -105,8 +105,8 @@ impl Task {
 
 /// Must be called in the namespace of the test.
 fn inputs(changes: mpsc::Receiver<Change>, announced: mpsc::Receiver<PodAddress>) -> Inputs {
-    let routing_rules = FailClosed::for_policies().unwrap();
-    Inputs { changes, announced, routing_rules, notes: Notes::default(), new_pods: mpsc::channel(1).0 }
+    let policy_need = PolicyNeed::default();
+    Inputs { changes, announced, policy_need, notes: Notes::default(), new_pods: mpsc::channel(1).0 }
 }
 
 fn port() -> PodPort {

@@ -47,7 +47,7 @@ fn network() -> Network {
 
 impl Network {
     fn table(&self) -> PolicyTable {
-        self.router.inside(|| PolicyTable::open(FailClosed::for_policies().unwrap())).unwrap()
+        self.router.inside(|| PolicyTable::open(PolicyNeed::default())).unwrap()
     }
 
     fn list(&self) -> String {
@@ -111,7 +111,7 @@ fn packets_meet_rules_only_while_a_policy_applies() {
                 assert!(network.client.ping(address), "{address}");
             }
         }
-        assert_eq!(network.list().contains("goto judge_and_mark"), ruleset.restricts_pods());
+        assert_eq!(network.list().contains("goto judge_restricted"), ruleset.restricts_pods());
     }
 }
 

@@ -112,7 +112,6 @@ fn policies() -> Ruleset {
         .into(),
         domain_sets: [(POD, [("names".into(), patterns)].into())].into(),
         resolvers: [ip("192.168.77.53")].into(),
-        pod_cidr: Some(mesh_range),
         ipv6: options.ipv6,
         multicast_range: Some(mesh_range),
         ..Ruleset::default()
@@ -170,7 +169,7 @@ fn node_with_every_feature_matches_the_golden_listing() {
     block_on(node.wait_applied()).unwrap();
     let hold = PacketHold::default();
     host.inside(|| {
-        PolicyTable::open(node.policy_rules()).unwrap().apply(&policies()).unwrap();
+        PolicyTable::open(node.policy_need()).unwrap().apply(&policies()).unwrap();
         let ports = HostPortTable::open(Precedence::Pods, Notes::default()).unwrap();
         block_on(ports.set(host_ports())).unwrap();
         hold.set(&[POD.into()].into(), Duration::ZERO, &Notes::default()).unwrap();

@@ -3,25 +3,25 @@
 //!
 //! The table for multicast repeats some of them.
 //!
-//! IPVS chooses the backend of a Service only in the hook `input`, so `prerouting` cannot judge a connection to an
-//! address of the node. One of two later chains does:
+//! IPVS chooses the backend of a Service only in the hook `input`, so a connection to an address of the node is
+//! judged after that, by one of two chains:
 //!
 //! ```text
 //!   prerouting ─▶ input: IPVS ─┬─ no Service, or its backend is on the host ─▶ `local_servers` ─▶ the server
 //!                              └─ any other backend ─▶ `output` ─▶ postrouting: masquerading
 //! ```
-//! Both see the client's own address and the real destination, as `prerouting` does after DNAT. Replies are routed
+//! Both see the client's own address and the real destination, as `forward` does after DNAT. Replies are routed
 //! as usual.
 
 use weave_nftables::flow_counters::{self, CounterSet, Packets};
-use weave_nftables::packet_path::{self, FOREIGN_MARKS, POLICY_MARK};
+use weave_nftables::packet_path;
 use weave_nftables::uapi::{IFNAMSIZ, PACKET_HOST, RTN_LOCAL};
 use weave_nftables::{Chain, Field, Icmpv6, IpFamily, Rule, Verdict, octets};
 use weave_proto::Ipv6Range;
 
 use super::{
-    EGRESS, FORBIDDEN, INGRESS, ITSELF, MARKS, PORT, PROTOCOLS_WITH_PORTS, denials_set, deny_chain, families,
-    set_name,
+    ALLOWED, EGRESS, FORBIDDEN, INGRESS, ITSELF, PORT, PROTOCOLS_WITH_PORTS, denials_set, deny_chain,
+    families, set_name,
 };
 use crate::{Direction, Ruleset};
 
@@ -31,8 +31,9 @@ const ESTABLISHED_OR_RELATED: u32 = (1 << 1) | (1 << 2);
 const NEW: u32 = 1 << 3;
 /// The chain that drops IPv6 packets of pods whose address is outside the ruleset's range.
 const UNCOVERED_IPV6: &str = "uncovered_ipv6";
-const JUDGE_AND_MARK: &str = "judge_and_mark";
-pub(super) const MARK_ALLOWED: &str = "mark_allowed";
+const JUDGE_RESTRICTED: &str = "judge_restricted";
+const JUDGE: &str = "judge";
+const JUDGE_TO_NODE: &str = "judge_to_node";
 const JUDGE_PASSED_ON: &str = "judge_passed_on";
 const VERDICT: &str = "apply_policies";
 const NOTE_UNTRACKED: &str = "note_untracked";
@@ -42,8 +43,9 @@ pub(super) fn inet_chains(ruleset: &Ruleset) -> Vec<Chain> {
     let families = families(ruleset);
     let mut chains = base_chains(ruleset);
     chains.extend([
-        judge_and_mark(families),
-        mark_allowed(ruleset),
+        Chain { name: JUDGE_RESTRICTED.into(), hook: None, rules: of_restricted_pods(families, JUDGE) },
+        judge(families),
+        judge_to_node(),
         judge_passed_on(),
         verdict(families),
         count_and_deny(Direction::Egress, families),
@@ -59,106 +61,84 @@ pub(super) fn inet_chains(ruleset: &Ruleset) -> Vec<Chain> {
 
 /// Returns the base chains. While no policy applies to a pod of the node, they have no rules for policies.
 pub(super) fn base_chains(ruleset: &Ruleset) -> Vec<Chain> {
+    let families = families(ruleset);
     let note_untracked = flow_counters::untracked().verdict(jump(NOTE_UNTRACKED));
-    let (mut prerouting, mut forward, mut input) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut local_servers, mut output) = (Vec::new(), Vec::new());
+    let mut forward = vec![note_untracked.clone()];
+    let (mut input, mut local_servers, mut output) = (Vec::new(), Vec::new(), Vec::new());
     if ruleset.restricts_pods() {
-        for &family in families(ruleset) {
-            for end in [family.source(), family.destination()] {
-                let restricted = Rule::new().ip(family).within([end.clone(), end], &set_name(ITSELF, family));
-                prerouting.push(restricted.clone().goto(JUDGE_AND_MARK));
-                output.push(restricted.goto(JUDGE_PASSED_ON));
-            }
-            local_servers.push(jump_to_sender(family));
+        let uncovered = Rule::new().ipv6().verdict(jump(UNCOVERED_IPV6));
+        forward = vec![
+            uncovered.clone(),
+            forbidden_connection().goto(JUDGE_RESTRICTED),
+            open_connection().accept(),
+            note_untracked,
+            Rule::new().goto(JUDGE_RESTRICTED),
+        ];
+        input.push(uncovered);
+        for &family in families {
+            input.push(restricted(family, family.source()).goto(JUDGE_TO_NODE));
+            local_servers.push(restricted(family, family.source()).goto(JUDGE));
         }
-
-        let mut after_routing = clear_mark(ruleset);
-        after_routing.push(Rule::new().ipv6().verdict(jump(UNCOVERED_IPV6)));
-        forward.clone_from(&after_routing);
-        input = after_routing;
-        // Broadcasts and multicast, which are never replies, come here if they are for the node, or if br_netfilter shows them to this family.
-        let not_unicast = Rule::new().differs(Field::PACKET_TYPE, [PACKET_HOST]).verdict(jump(VERDICT));
-        forward.push(not_unicast.clone());
-        input.push(not_unicast);
+        output = of_restricted_pods(families, JUDGE_PASSED_ON);
     }
-    forward.push(note_untracked);
     vec![
-        packet_path::POLICIES.chain(prerouting),
-        packet_path::POLICIES_FORWARD.chain(forward),
+        packet_path::POLICIES.chain(forward),
         packet_path::POLICIES_TO_NODE.chain(input),
         packet_path::POLICIES_OF_LOCAL_SERVERS.chain(local_servers),
         packet_path::POLICIES_AFTER_IPVS.chain(output),
     ]
 }
 
-/// Returns the chain that drops a denied packet, and leads an allowed one to [`mark_allowed`]. Both happen in one base
-/// chain, so that no packet gets the mark and then finds the policies gone.
-fn judge_and_mark(families: &[IpFamily]) -> Chain {
-    let mut rules = vec![
-        // The bridge makes a copy for each receiver, and the table for multicast judges these.
-        Rule::new().differs(Field::PACKET_TYPE, [PACKET_HOST]).accept(),
-        forbidden_connection().drop(),
-        open_connection().goto(MARK_ALLOWED),
-        new_connection_to_node().accept(),
-        Rule::new().verdict(jump(VERDICT)),
-    ];
-    // When the table is deleted, its maps become empty while packets still pass its rules. The policies then allow a packet
-    // by mistake, but these maps are empty too.
-    for &family in families {
-        for end in [family.source(), family.destination()] {
-            rules.push(Rule::new().ip(family).map(end, &set_name(MARKS, family)));
-        }
-    }
-    Chain { name: JUDGE_AND_MARK.into(), hook: None, rules }
+/// Matches the packets that have the address of a restricted pod at this `end`.
+fn restricted(family: IpFamily, end: Field) -> Rule {
+    Rule::new().ip(family).within([end.clone(), end], &set_name(ITSELF, family))
 }
 
-/// Matches the packets whose destination IPVS may still change, and which a later chain judges. Untracked and invalid
-/// packets do not match, because they skip `local_servers`, which is a nat chain.
-fn new_connection_to_node() -> Rule {
-    with_ports()
-        .differs(Field::CONNECTION_STATE.masked(NEW.to_ne_bytes()), [0; 4])
-        .equals(Field::DESTINATION_TYPE, RTN_LOCAL.to_ne_bytes())
+/// Returns the rules that lead the packets from and to restricted pods to a chain.
+fn of_restricted_pods(families: &[IpFamily], chain: &str) -> Vec<Rule> {
+    let both_ends =
+        |&family: &IpFamily| [family.source(), family.destination()].map(|end| restricted(family, end));
+    families.iter().flat_map(both_ends).map(|rule| rule.goto(chain)).collect()
+}
+
+/// Returns the chain that accepts or drops a packet of a restricted pod.
+fn judge(families: &[IpFamily]) -> Chain {
+    let mut rules = vec![forbidden_connection().drop(), Rule::new().verdict(jump(VERDICT))];
+    // When the table is deleted, recent kernels empty its maps while packets still pass its rules. The policies then allow a packet
+    // by mistake, but these maps are empty too. No gate stops a packet to another network that is past the one at the bridge.
+    for &family in families {
+        for end in [family.source(), family.destination()] {
+            rules.push(Rule::new().ip(family).map(end, &set_name(ALLOWED, family)));
+        }
+    }
+    rules.push(Rule::new().drop());
+    Chain { name: JUDGE.into(), hook: None, rules }
+}
+
+/// Returns the chain for packets in the hook `input`. IPVS may still change the destination of a new connection, so a later
+/// chain judges that. Untracked and invalid packets skip `local_servers`, which is a nat chain.
+fn judge_to_node() -> Chain {
+    let new_connection = with_ports().differs(Field::CONNECTION_STATE.masked(NEW.to_ne_bytes()), [0; 4]);
+    let rules = vec![
+        forbidden_connection().drop(),
+        open_connection().accept(),
+        new_connection.accept(),
+        Rule::new().goto(JUDGE),
+    ];
+    Chain { name: JUDGE_TO_NODE.into(), hook: None, rules }
 }
 
 /// Returns the chain for packets in the hook `output`. It spares those from the node's own addresses, such as the
 /// kubelet's probes.
 fn judge_passed_on() -> Chain {
     let passed_on = with_ports().differs(Field::SOURCE_TYPE, RTN_LOCAL.to_ne_bytes());
-    let rules =
-        vec![forbidden_connection().drop(), open_connection().accept(), passed_on.verdict(jump(VERDICT))];
+    let rules = vec![forbidden_connection().drop(), open_connection().accept(), passed_on.goto(JUDGE)];
     Chain { name: JUDGE_PASSED_ON.into(), hook: None, rules }
 }
 
 /// Matches the protocols that have ports, which are also those of Services.
 fn with_ports() -> Rule {
     Rule::new().within([Field::PROTOCOL], PROTOCOLS_WITH_PORTS)
-}
-
-/// Returns the chain that sets the bit for which routing rules ask.
-fn mark_allowed(ruleset: &Ruleset) -> Chain {
-    let bit = POLICY_MARK.mask;
-    let rules = markable(ruleset, 0).map(|rule| rule.set_mark(bit, bit).accept()).collect();
-    Chain { name: MARK_ALLOWED.into(), hook: None, rules }
-}
-
-/// Returns the rules that undo [`mark_allowed`].
-fn clear_mark(ruleset: &Ruleset) -> Vec<Rule> {
-    let bit = POLICY_MARK.mask;
-    markable(ruleset, bit).map(|rule| rule.set_mark(bit, 0)).collect()
-}
-
-/// Matches the packets whose mark may get a further bit: no other program has marked them, or they stay within the pod
-/// CIDR, to which other programs' routing rules do not apply. They must also have the bits of `set`.
-fn markable(ruleset: &Ruleset, set: u32) -> impl Iterator<Item = Rule> {
-    let rule = if set == 0 { Rule::new() } else { Rule::new().has_mark(set, set) };
-    let between_pods = ruleset.pod_cidrs().map(move |pod_cidr| {
-        let family = IpFamily::of(pod_cidr.first());
-        [family.source(), family.destination()].into_iter().fold(rule.clone().ip(family), |rule, end| {
-            let (field, prefix) = end.leading(&octets(pod_cidr.first()), pod_cidr.prefix());
-            rule.equals(field, prefix)
-        })
-    });
-    [Rule::new().has_mark(FOREIGN_MARKS | set, set)].into_iter().chain(between_pods)
 }
 
 /// Returns the chain that applies the policies of both ends to a connection's first packet. An allowed packet returns.

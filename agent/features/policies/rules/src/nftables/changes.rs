@@ -97,10 +97,10 @@ pub fn difference(old: &Ruleset, new: &Ruleset) -> Option<Vec<Vec<u8>>> {
     Some(batch.finish())
 }
 
-/// Returns whether the pod CIDRs or multicast change, the type of a set's key, or the protocols of its ports. The kernel
+/// Returns whether the IPv6 range or multicast change, the type of a set's key, or the protocols of its ports. The kernel
 /// cannot change that type, and each protocol has its own rules.
 fn needs_replacement(old: &Ruleset, new: &Ruleset) -> bool {
-    if old.pod_cidr != new.pod_cidr || old.ipv6 != new.ipv6 || old.multicast_range != new.multicast_range {
+    if old.ipv6 != new.ipv6 || old.multicast_range != new.multicast_range {
         return true;
     }
     new.sets.iter().any(|(name, set)| {

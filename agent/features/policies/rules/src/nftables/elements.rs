@@ -9,7 +9,6 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use weave_nftables::{Element, IpFamily, TableFamily, Verdict, octets};
 use weave_proto::Ipv6Range;
 
-use super::chains::MARK_ALLOWED;
 use super::multicast_blocks::clip_block;
 use super::{EGRESS, INGRESS, IPV6_RANGE, ITSELF, PROTOCOLS, PROTOCOLS_WITH_PORTS, families, set_name};
 use crate::{Elements, PodPort, PortRange, Protocol, Ruleset};
@@ -46,11 +45,11 @@ pub(super) fn of_fixed_sets(ruleset: &Ruleset) -> Vec<(String, Vec<Element>)> {
     sets
 }
 
-/// Returns the elements of the map that leads each restricted pod's allowed packets to their mark.
-pub(super) fn marks(ruleset: &Ruleset, family: IpFamily) -> Vec<Element> {
+/// Returns the elements of the map that accepts each restricted pod's allowed packets.
+pub(super) fn allowed(ruleset: &Ruleset, family: IpFamily) -> Vec<Element> {
     let pods: BTreeSet<_> =
         ruleset.restricted_addresses().filter(|&pod| IpFamily::of(pod) == family).collect();
-    let verdict = Some(Verdict::Goto(MARK_ALLOWED.to_owned()));
+    let verdict = Some(Verdict::Accept);
     pods.into_iter().map(|pod| Element { verdict: verdict.clone(), ..Element::new(octets(pod)) }).collect()
 }
 

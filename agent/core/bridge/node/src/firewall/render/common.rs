@@ -35,6 +35,11 @@ pub(super) const DESTINATION_PORT: Field = Field::DESTINATION_PORT;
 /// "Use another router" (RFC 792).
 pub(super) const ICMP_REDIRECT: u8 = 5;
 
+/// The chain that counts leaving connections. It exists only while the flow log is on.
+pub(super) const COUNT_LEAVING: &str = "count_leaving";
+/// The chain that gives outside clients the node's overlay address. A node without an address lacks it.
+pub(super) const INTO_OVERLAY: &str = "into_overlay";
+
 /// A chain that exists with all settings, and to which optional features add rules. It is in `inet weave`,
 /// unless noted otherwise.
 #[derive(Clone, Copy)]
@@ -45,6 +50,7 @@ pub(super) enum FixedChain {
     BeforeDnat,
     FromBridge,
     FromTunnel,
+    OwnPrograms,
     Output,
     Postrouting,
     ToOtherAgents,
@@ -61,9 +67,10 @@ impl FixedChain {
             Self::BeforeDnat => packet_path::BEFORE_DNAT.name,
             Self::FromBridge => "from_bridge",
             Self::FromTunnel => "from_tunnel",
+            Self::OwnPrograms => packet_path::OWN_PROGRAMS.name,
             Self::Output => packet_path::FROM_NODE.name,
             Self::Postrouting => packet_path::CONTAINMENT.name,
-            Self::ToOtherAgents => packet_path::OTHER_AGENTS_PORTS.name,
+            Self::ToOtherAgents => "to_other_agents",
             Self::GuardPod => "pod",
             Self::GuardForward => packet_path::GUARD_FORWARD.name,
         }

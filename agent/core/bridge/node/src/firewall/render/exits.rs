@@ -33,8 +33,8 @@ use weave_proto::routes::{Destination, Route};
 use weave_proto::{Cidr, PeerName};
 
 use super::common::{
-    DESTINATION_PORT, FRAME_FROM, FixedChain, ICMP_TYPE, TUNNEL_PREFIX, chain, differs_network,
-    equals_network, from_ethernet, is_reply, prepend, prepend_if_present, rule, with_dnat,
+    COUNT_LEAVING, DESTINATION_PORT, FRAME_FROM, FixedChain, ICMP_TYPE, TUNNEL_PREFIX, chain,
+    differs_network, equals_network, from_ethernet, is_reply, prepend, prepend_if_present, rule, with_dnat,
 };
 use super::inputs::{PodFamily, SkeletonInputs};
 use crate::firewall::elements::{ROUTES_TABLE, device};
@@ -117,7 +117,7 @@ impl Mark {
 pub(super) fn extend(table: &mut Table) {
     prepend(table, FixedChain::FromTunnel, [Mark::FROM_EXIT.matches(rule()).accept()]);
     // The flow log would leave a connection into a tunnel to the other node, which does not know the pod.
-    prepend_if_present(table, packet_path::COUNT_LEAVING.name, [routed(rule()).goto(flow_counters::CHAIN)]);
+    prepend_if_present(table, COUNT_LEAVING, [routed(rule()).goto(flow_counters::CHAIN)]);
 }
 
 /// An exit node that is in use.

@@ -1,7 +1,7 @@
 //! The rules that count allowed connections for the flow log. The table of network policies counts the denied
 //! ones.
 //!
-//! Both base chains are nat chains, which see only the first packet of a connection. So all other packets
+//! They are in nat chains, which see only the first packet of a connection. So all other packets
 //! cost nothing. They come after every filter and after DNAT, and before the source is translated. So they
 //! see the same addresses as policies do.
 //!
@@ -25,8 +25,8 @@ use weave_nftables::{Field, IpFamily, KeyField, Rule, Set, Table, Verdict, packe
 use weave_proto::Names;
 
 use super::common::{
-    DESTINATION_PORT, FixedChain, SOURCE_PORT, TUNNEL_PREFIX, append, chain, not_marked_for_masquerade, rule,
-    without_dnat,
+    COUNT_LEAVING, DESTINATION_PORT, FixedChain, SOURCE_PORT, TUNNEL_PREFIX, append, chain,
+    not_marked_for_masquerade, rule, without_dnat,
 };
 use crate::firewall::elements::device;
 
@@ -37,16 +37,16 @@ const REQUEST_LIFETIME: Duration = Duration::from_secs(3600);
 const MAX_REQUESTS: u32 = 4096;
 /// The first of the source ports that the kernel gives to clients. It is also the bit that all of them have.
 pub const FIRST_CLIENT_PORT: u16 = 0x8000;
-const SKIP_REPLIES: &str = "skip_replies";
+const NOTE_REQUESTS: &str = "note_requests";
 const UNTRACKED_OUTPUT: &str = "untracked_output";
 const COUNT_ANSWER: &str = "count_answer";
 
 /// Adds the sets and chains to the table `inet weave`.
 pub(super) fn extend(table: &mut Table, names: &Names, families: &[IpFamily]) {
     let leaving = leaving_rules(names, families);
-    let to_node = to_node_rules(names);
+    let to_node = to_node_rules(names, families);
     table.sets.extend(flow_counters::sets(families, Packets::First));
-    table.chains.push(packet_path::COUNT_LEAVING.chain(leaving));
+    table.chains.push(chain(COUNT_LEAVING, leaving));
     table.chains.push(packet_path::COUNT_TO_NODE.chain(to_node));
     table.chains.extend(flow_counters::chains(families, Packets::First));
 
@@ -55,14 +55,14 @@ pub(super) fn extend(table: &mut Table, names: &Names, families: &[IpFamily]) {
 }
 
 /// Returns the rules that choose which of the connections that leave by a device this node counts.
-/// [`CHAIN`] counts a connection, and `accept` lets it pass uncounted.
+/// [`CHAIN`] counts a connection, and `return` lets it pass uncounted.
 fn leaving_rules(names: &Names, families: &[IpFamily]) -> Vec<Rule> {
     let bridge = device(names.bridge);
-    let mut rules = vec![
-        skip_replies(),
+    let mut rules = skip_replies(families);
+    rules.extend([
         rule().has_prefix(Field::OUTPUT_NAME, names.port_prefix).goto(CHAIN),
         rule().equals(Field::OUTPUT_NAME, bridge).goto(CHAIN),
-    ];
+    ]);
 
     // Any pod can send with the TTL of test packets. The other node would not count that connection, so this
     // one does.
@@ -80,29 +80,42 @@ fn leaving_rules(names: &Names, families: &[IpFamily]) -> Vec<Rule> {
         // left out, because they would fill the log of every node.
         without_dnat(from_other_host.has_prefix(Field::OUTPUT_NAME, TUNNEL_PREFIX)).goto(CHAIN),
         // Of the remaining connections, only those that a local pod has opened count.
-        rule().differs(Field::INPUT_NAME, bridge).accept(),
+        rule().differs(Field::INPUT_NAME, bridge).verdict(Verdict::Return),
         // The other node counts it. But if kube-proxy has it masqueraded, only this node knows which pod has
         // opened it.
-        not_marked_for_masquerade(rule().has_prefix(Field::OUTPUT_NAME, TUNNEL_PREFIX)).accept(),
+        not_marked_for_masquerade(rule().has_prefix(Field::OUTPUT_NAME, TUNNEL_PREFIX))
+            .verdict(Verdict::Return),
         rule().goto(CHAIN),
     ]);
     rules
 }
 
 /// Returns the rules that count the connections from the overlay to this node.
-fn to_node_rules(names: &Names) -> Vec<Rule> {
-    vec![
-        skip_replies(),
+fn to_node_rules(names: &Names, families: &[IpFamily]) -> Vec<Rule> {
+    let mut rules = skip_replies(families);
+    rules.extend([
         rule().equals(Field::INPUT_NAME, device(names.bridge)).goto(CHAIN),
         rule().has_prefix(Field::INPUT_NAME, TUNNEL_PREFIX).goto(CHAIN),
-    ]
+    ]);
+    rules
 }
 
-fn skip_replies() -> Rule {
-    rule().udp().verdict(Verdict::Jump(SKIP_REPLIES.to_owned()))
+/// Returns the rules that note requests, and end their chain for late replies.
+fn skip_replies(families: &[IpFamily]) -> Vec<Rule> {
+    let mut rules = vec![rule().udp().verdict(Verdict::Jump(NOTE_REQUESTS.to_owned()))];
+    rules.extend(families.iter().map(|&family| late_reply(rule().udp(), family).verdict(Verdict::Return)));
+    rules
 }
 
-/// Adds the chain that notes requests, and ends the base chain for their replies.
+/// Matches the replies to the noted requests.
+fn late_reply(rule: Rule, family: IpFamily) -> Rule {
+    let key_of_request = [family.destination(), family.source(), SOURCE_PORT];
+    with_client_port(rule, DESTINATION_PORT)
+        .ip(family)
+        .within(key_of_request, &set_name(FLOW_REQUESTS, family))
+}
+
+/// Adds the chain that notes requests, and their late replies.
 fn note_requests(table: &mut Table, families: &[IpFamily]) {
     let mut rules = Vec::new();
     for &family in families {
@@ -113,16 +126,13 @@ fn note_requests(table: &mut Table, families: &[IpFamily]) {
             with_server_port(with_client_port(from_overlay, SOURCE_PORT), DESTINATION_PORT).ip(family);
         rules.push(request.add_to_set([family.source(), family.destination(), DESTINATION_PORT], &name));
 
-        let key_of_request = [family.destination(), family.source(), SOURCE_PORT];
-        let reply = with_client_port(rule(), DESTINATION_PORT).ip(family).within(key_of_request, &name);
-        rules.push(reply.clone().add_to_set(flow_of_reply(family), &CounterSet::LateReplies.name(family)));
-        // If the set is full, the kernel skips the rest of that rule. So the verdict needs a separate rule.
-        rules.push(reply.accept());
+        let late_replies = CounterSet::LateReplies.name(family);
+        rules.push(late_reply(rule(), family).add_to_set(flow_of_reply(family), &late_replies));
 
         let set = Set::new(name, vec![address, address, KeyField::Port]);
         table.sets.push(Set { size: Some(MAX_REQUESTS), lifetime: Some(REQUEST_LIFETIME), ..set });
     }
-    table.chains.push(chain(SKIP_REPLIES, rules));
+    table.chains.push(chain(NOTE_REQUESTS, rules));
 }
 
 /// Adds the chains that count each untracked answer of the node as a connection of the pod that gets it.

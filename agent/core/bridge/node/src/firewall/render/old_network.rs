@@ -10,13 +10,14 @@
 //!   new pod ── bridge ──────┘   └── old tunnel ── old bridge ── old pod
 //! ```
 
-use weave_nftables::{Field, Rule, Table, packet_path};
+use weave_nftables::{Field, Rule, Table, Verdict};
 use weave_proto::local::migration::OldNetwork;
 use weave_proto::{Cidr, Names};
 
 use super::common::{
-    DESTINATION, FixedChain, SOURCE, TUNNEL_PREFIX, count_and_drop, differs_network, equals_network,
-    leaving_overlay, not_marked_for_masquerade, prepend, prepend_if_present, rule, to_agent_port,
+    COUNT_LEAVING, DESTINATION, FixedChain, INTO_OVERLAY, SOURCE, TUNNEL_PREFIX, count_and_drop,
+    differs_network, equals_network, leaving_overlay, not_marked_for_masquerade, prepend, prepend_if_present,
+    rule, to_agent_port,
 };
 use crate::firewall::drop_reason::DropReason;
 use crate::firewall::elements::device;
@@ -41,11 +42,9 @@ pub(super) fn extend(table: &mut Table, names: &Names, old: OldNetwork, mesh_ran
 
     // Old pods keep their address, so the node of the destination counts their connections.
     let to_other_node = between(rule().has_prefix(Field::OUTPUT_NAME, TUNNEL_PREFIX), old.range, mesh_range);
-    // The chain exists only while the flow log is on.
-    prepend_if_present(table, packet_path::COUNT_LEAVING.name, [to_other_node.accept()]);
+    prepend_if_present(table, COUNT_LEAVING, [to_other_node.verdict(Verdict::Return)]);
 
-    // A node without an address lacks this chain.
-    prepend_if_present(table, packet_path::INTO_OVERLAY.name, keep_sources(old, mesh_range));
+    prepend_if_present(table, INTO_OVERLAY, keep_sources(old, mesh_range));
 }
 
 /// Returns the rules that keep the source of connections between the two networks.

@@ -4,9 +4,11 @@
 //! which an exit node's route leads, and it never sees a published port. Unlike a nat chain, it also ends older connections.
 
 use weave_nftables::uapi::NF_CT_STATE_RELATED_BIT;
-use weave_nftables::{Field, Rule, Table, octets, packet_path};
+use weave_nftables::{Field, Table, octets};
 
-use super::common::{DESTINATION, TUNNEL_PREFIX, echo_request, equals_network, is_reply, rule};
+use super::common::{
+    DESTINATION, FixedChain, TUNNEL_PREFIX, append, echo_request, equals_network, is_reply, rule,
+};
 use super::inputs::SkeletonInputs;
 use super::refusals;
 use crate::firewall::Refusal;
@@ -31,8 +33,9 @@ pub(super) fn extend(table: &mut Table, inputs: &SkeletonInputs) {
         admitted.push(to_range.differs(DESTINATION, octets(own)));
     }
 
-    let mut rules: Vec<_> = admitted.into_iter().map(Rule::accept).collect();
-    rules.push(refusals::refuse(rule(), Refusal::NotExposed));
-    table.chains.push(packet_path::OWN_PROGRAMS.chain(rules));
+    for packets in admitted {
+        append(table, FixedChain::OwnPrograms, packets.accept());
+    }
+    append(table, FixedChain::OwnPrograms, refusals::refuse(rule(), Refusal::NotExposed));
     refusals::extend(table, inputs, Refusal::NotExposed);
 }

@@ -7,7 +7,7 @@
 
 use weave_nftables::{IpFamily, Table, packet_path};
 
-use super::common::{FixedChain, prepend, prepend_if_present, rule};
+use super::common::{FixedChain, INTO_OVERLAY, prepend, prepend_if_present, rule};
 use super::inputs::SkeletonInputs;
 use crate::firewall::elements::Set;
 
@@ -34,6 +34,5 @@ pub(super) fn extend(table: &mut Table, inputs: &SkeletonInputs) {
     prepend(table, FixedChain::BeforeDnat, translations.clone());
     table.chains.push(packet_path::TRANSLATE_FOR_NODE.chain(translations));
 
-    // A node without an address lacks this chain.
-    prepend_if_present(table, packet_path::INTO_OVERLAY.name, hairpins);
+    prepend_if_present(table, INTO_OVERLAY, hairpins);
 }

@@ -40,9 +40,10 @@ fn a_spec_yields_all_objects_that_it_needs() {
         routes,
         [
             "10.32.0.0/12 metric 4278198272 unreachable",
-            "10.33.0.0/16 dev weave src 10.33.0.1",
+            "10.33.0.0/16 metric 1 dev weave src 10.33.0.1",
             "10.33.0.2/32 dev vethweone src 10.33.0.1",
-            "10.34.0.0/16 via 10.34.0.1 dev weave-vx src 10.33.0.1",
+            "10.34.0.0/16 metric 1 via 10.34.0.1 dev weave-vx src 10.33.0.1",
+            "169.254.67.82/32 metric 6784 dev weave",
         ]
     );
     assert_eq!(desired.neighbours[&(VXLAN, ip("10.34.0.1"))], Mac(name(2).mac()));
@@ -54,10 +55,17 @@ fn a_spec_yields_all_objects_that_it_needs() {
 }
 
 #[test]
-fn without_an_address_the_node_has_only_unreachable_and_pod_routes() {
+fn without_an_address_the_node_has_no_route_for_a_range() {
     let desired = desired(&NodeSpec { address: None, ..spec() }).unwrap();
     let routes: Vec<String> = desired.routes.iter().map(|(key, route)| format!("{key} {route}")).collect();
-    assert_eq!(routes, ["10.32.0.0/12 metric 4278198272 unreachable", "10.33.0.2/32 dev vethweone"]);
+    assert_eq!(
+        routes,
+        [
+            "10.32.0.0/12 metric 4278198272 unreachable",
+            "10.33.0.2/32 dev vethweone",
+            "169.254.67.82/32 metric 6784 dev weave"
+        ]
+    );
     assert!(desired.addresses.is_empty());
 }
 
@@ -97,10 +105,7 @@ fn a_peer_with_an_ipv6_underlay_uses_the_ipv6_device() {
     let desired = desired(&spec).unwrap();
     assert_eq!(desired.devices[VXLAN6].kind, DeviceKind::Vxlan6);
     assert!(desired.tunnels.contains_key(&(VXLAN6, Mac(name(2).mac()))));
-    assert_eq!(
-        desired.routes[&RouteKey { destination: cidr("10.34.0.0/16"), metric: 0 }].device(),
-        Some(VXLAN6)
-    );
+    assert_eq!(desired.routes[&RouteKey::range(cidr("10.34.0.0/16"))].device(), Some(VXLAN6));
 }
 
 #[test]
@@ -124,7 +129,7 @@ fn an_invalid_peer_is_skipped_and_reported() {
         let desired = desired(&spec).unwrap();
         assert_eq!(desired.skipped.len(), 1, "{:?}", desired.skipped);
         assert_eq!(desired.tunnels.len(), 2);
-        assert!(desired.routes.contains_key(&RouteKey { destination: cidr("10.35.0.0/16"), metric: 0 }));
+        assert!(desired.routes.contains_key(&RouteKey::range(cidr("10.35.0.0/16"))));
     }
 }
 

@@ -17,7 +17,6 @@ use weave_kernel::names::{TUN, VXLAN, VXLAN6, is_own_device};
 use weave_kernel::netlink::route::{invalid_route, ip_of, is_unroutable, output_index_of, route_query};
 use weave_kernel::{KernelError, Netlink, errno, sys};
 use weave_nftables::IpFamily;
-use weave_nftables::packet_path::{CLOSED_NODE_MARK, POLICY_MARK};
 use weave_proto::addr::family_bits;
 use weave_proto::{Cidr, Names};
 
@@ -27,7 +26,7 @@ use crate::net::sysctl::{self, DISABLED, FORWARDING, SysctlKey, Sysctls};
 use crate::net::{listings, own, raw, runtime_bridges};
 
 /// With this mark, the agent's own routing rules let a packet pass.
-const ADMITTED: u32 = Mark::DIRECT.bits() | CLOSED_NODE_MARK.mask | POLICY_MARK.mask;
+const ADMITTED: u32 = Mark::DIRECT.bits();
 
 /// Adds the destinations of other programs' routes in all tables, and of all routing rules, to `known`.
 ///

@@ -1,6 +1,6 @@
 //! Lists neighbours, and the forwarding entries of VXLAN devices and of the bridge.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use netlink_packet_route::RouteNetlinkMessage;
@@ -14,7 +14,7 @@ use weave_nftables::{IpFamily, address_from};
 use crate::net::listings;
 use crate::net::raw;
 
-use super::devices::mac;
+use super::devices::{ObservedDevice, mac};
 
 pub(super) struct Neighbour {
     /// The index of its device.
@@ -85,25 +85,39 @@ pub fn tunnels(netlink: &Netlink, index: u32) -> Result<Vec<(Mac, IpAddr)>, Kern
     })
 }
 
-/// Lists the static forwarding entries of the bridge with this index.
+/// How the bridge treats the frames to the address of a forwarding entry that does not expire.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum EntryKind {
+    /// It forwards all of them.
+    Static,
+    /// It forwards only the node's own.
+    Local,
+}
+
+/// Lists the forwarding entries that programs have added to the bridge with this index.
 pub(super) fn port_macs(
     netlink: &Netlink,
     bridge: u32,
-    by_index: &BTreeMap<u32, String>,
-) -> Result<BTreeSet<(String, Mac)>, KernelError> {
+    devices: &BTreeMap<String, ObservedDevice>,
+) -> Result<BTreeMap<(String, Mac), EntryKind>, KernelError> {
+    let by_index: BTreeMap<_, _> =
+        devices.iter().map(|(name, device)| (device.index, (name, device.mac))).collect();
     let replies = netlink.list_objects("bridge forwarding entries", listings::list_bridge_entries(bridge))?;
-    let mut macs = BTreeSet::new();
+    let mut macs = BTreeMap::new();
     for reply in replies {
         let RouteNetlinkMessage::NewNeighbour(message) = reply else { continue };
-        // The kernel lists a static entry with the state "no ARP".
-        let is_static = message.header.state == NeighbourState::Noarp;
-        let is_of_bridge = message.attributes.contains(&NeighbourAttribute::Controller(bridge));
-        if is_static
-            && is_of_bridge
-            && let Some(port) = by_index.get(&message.header.ifindex)
+        let kind = match message.header.state {
+            NeighbourState::Noarp => EntryKind::Static,
+            NeighbourState::Permanent => EntryKind::Local,
+            _ => continue,
+        };
+        if message.attributes.contains(&NeighbourAttribute::Controller(bridge))
+            && let Some(&(port, own_mac)) = by_index.get(&message.header.ifindex)
             && let Some(mac) = mac_of(&message)
+            // The kernel adds an entry for each port's own address.
+            && own_mac != Some(mac)
         {
-            macs.insert((port.clone(), mac));
+            macs.insert((port.clone(), mac), kind);
         }
     }
     Ok(macs)

@@ -4,25 +4,26 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use netlink_packet_route::route::{
-    RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteScope, RouteType,
+    RouteAttribute, RouteFlags, RouteHeader, RouteMessage, RouteMetric, RouteProtocol, RouteType,
 };
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use weave_kernel::names::ROUTE_PROTOCOL;
 use weave_kernel::netlink::route::ip_of;
 use weave_kernel::{KernelError, Netlink};
 use weave_nftables::IpFamily;
-use weave_proto::Cidr;
+use weave_proto::{Cidr, Names};
 
-use crate::net::listings;
-use crate::net::raw;
 use crate::net::state::{Route, RouteKey};
+use crate::net::{gates, listings, raw};
 
-/// Lists the agent's routes, except those of the devices with the `skipped` indices.
+/// Lists the agent's routes, except those of the devices with the `skipped` indices. `gated` has the names of the bridge
+/// and its ports if their routes must have a gate.
 pub(in crate::net) fn own_routes(
     netlink: &Netlink,
     by_index: &BTreeMap<u32, String>,
     skipped: &[u32],
     family: IpFamily,
+    gated: Option<&Names>,
 ) -> Result<Vec<(RouteKey, Route)>, KernelError> {
     netlink.list_with("routes", listings::list_own_routes(family), |kind, payload| {
         if raw::route_device(payload).is_some_and(|index| skipped.contains(&index)) {
@@ -31,12 +32,16 @@ pub(in crate::net) fn own_routes(
         let RouteNetlinkMessage::NewRoute(message) = listings::decode_or_log(kind, payload)? else {
             return None;
         };
-        parse_own_route(&message, by_index)
+        parse_own_route(&message, by_index, gated)
     })
 }
 
 /// Reads a route. `None` unless it is one of the agent's.
-fn parse_own_route(message: &RouteMessage, by_index: &BTreeMap<u32, String>) -> Option<(RouteKey, Route)> {
+fn parse_own_route(
+    message: &RouteMessage,
+    by_index: &BTreeMap<u32, String>,
+    gated: Option<&Names>,
+) -> Option<(RouteKey, Route)> {
     let is_own = message.header.protocol == RouteProtocol::Other(ROUTE_PROTOCOL)
         && message.header.table == RouteHeader::RT_TABLE_MAIN;
     if !is_own {
@@ -44,7 +49,14 @@ fn parse_own_route(message: &RouteMessage, by_index: &BTreeMap<u32, String>) -> 
     }
     let attributes = RouteAttributes::new(message, by_index);
     let key = RouteKey { destination: attributes.destination?, metric: attributes.metric };
-    Some((key, attributes.into_route(message)))
+    let route = attributes.into_route(message);
+    let needs_gate = gated.is_some_and(|names| gates::belongs_on(names, key, &route));
+    let program = message.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Encap(program) => Some(program),
+        _ => None,
+    });
+    let is_right = if needs_gate { program.is_some_and(|it| gates::is_gate(it)) } else { program.is_none() };
+    Some((key, if is_right { route } else { Route::Other(format!("{route} with another gate or none")) }))
 }
 
 /// The attributes of a route of any program. Each is `None` if the route lacks it, or it has an unknown form.
@@ -88,14 +100,10 @@ impl RouteAttributes {
         let is_unreachable = is_unconditional && header.kind == RouteType::Unreachable;
         let is_unicast = is_unconditional && header.kind == RouteType::Unicast;
         let has_onlink_gateway = header.flags.contains(RouteFlags::Onlink);
-        // IPv6 routes have no scope, and unreachable ones have the loopback device.
-        let has_link_scope = header.scope == RouteScope::Link
-            || self.destination.is_some_and(|network| network.first().is_ipv6());
+        // Unreachable IPv6 routes have the loopback device.
         match (self.device, self.gateway, self.source) {
             (_, None, None) if is_unreachable => Route::Unreachable,
-            (Some(device), None, source) if is_unicast && has_link_scope => {
-                Route::Direct { device, source, mtu: self.mtu }
-            }
+            (Some(device), None, source) if is_unicast => Route::Direct { device, source, mtu: self.mtu },
             (Some(device), Some(gateway), Some(source)) if is_unicast && has_onlink_gateway => {
                 Route::Via { device, gateway, source, mtu: self.mtu }
             }

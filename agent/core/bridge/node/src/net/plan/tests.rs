@@ -10,7 +10,7 @@ use crate::net::observe::ObservedDevice;
 use crate::spec::{NodeSpec, PeerSpec};
 
 fn key(text: &str) -> RouteKey {
-    RouteKey { destination: cidr(text), metric: 0 }
+    RouteKey::range(cidr(text))
 }
 
 fn bridge_key(family: IpFamily, name: &'static str) -> SysctlKey {
@@ -92,7 +92,7 @@ fn satisfied(desired: &DesiredState) -> ObservedState {
             ..ObservedDevice::default()
         };
         observed.devices.insert(port.clone(), found);
-        observed.port_macs.insert((port.clone(), mac));
+        observed.port_macs.insert((port.clone(), mac), EntryKind::Local);
         observed.port_neighbours.insert(PortNeighbour { port: port.clone(), address, mac });
     }
     observed
@@ -121,10 +121,11 @@ fn an_empty_kernel_is_configured_in_a_safe_order() {
         "create the device weave (MTU 1450)",
         "create the device weave-vx",
         "set net/ipv4/conf/weave/rp_filter to 2",
+        "add the gate to weave",
         "add address 10.33.0.1 to weave",
         "set neighbour 10.34.0.1",
         "send frames for 7a:00:00:00:00:02 to 192.168.0.2",
-        "add route 10.34.0.0/16 via 10.34.0.1",
+        "add route 10.34.0.0/16 metric 1 via 10.34.0.1",
         "make vethweone a port of weave",
         "set the port flags of vethweone",
         "bind 02:00:00:00:00:09 to port vethweone",
@@ -139,11 +140,11 @@ fn an_empty_kernel_is_configured_in_a_safe_order() {
 fn a_missing_or_changed_object_is_one_step() {
     let desired = wanted();
     type Damage = fn(&mut ObservedState);
-    let damage: [(Damage, &str); 16] = [
-        (|kernel| drop(kernel.routes.remove(&key("10.34.0.0/16"))), "add route 10.34.0.0/16 via"),
+    let damage: [(Damage, &str); 18] = [
+        (|kernel| drop(kernel.routes.remove(&key("10.34.0.0/16"))), "add route 10.34.0.0/16 metric 1 via"),
         (
             |kernel| drop(kernel.routes.insert(key("10.34.0.0/16"), Route::Other("x".to_owned()))),
-            "change route 10.34.0.0/16 from x to via",
+            "change route 10.34.0.0/16 metric 1 from x to via",
         ),
         (|kernel| kernel.neighbours.retain(|&(device, _), _| device != VXLAN), "set neighbour 10.34.0.1"),
         (
@@ -173,10 +174,15 @@ fn a_missing_or_changed_object_is_one_step() {
             "set neighbour 10.33.0.2 to 02:00:00:00:00:09 on vethweone",
         ),
         (
-            |kernel| drop(kernel.routes.remove(&key("10.33.0.2/32"))),
+            |kernel| drop(kernel.routes.remove(&RouteKey::host(ip("10.33.0.2")))),
             "add route 10.33.0.2/32 dev vethweone src 10.33.0.1",
         ),
         (|kernel| kernel.port_macs.clear(), "bind 02:00:00:00:00:09 to port vethweone"),
+        (
+            |kernel| kernel.port_macs.values_mut().for_each(|kind| *kind = EntryKind::Static),
+            "bind 02:00:00:00:00:09 to port vethweone",
+        ),
+        (|kernel| kernel.lacks_gate = true, "add the gate to weave"),
         (
             |kernel| drop(kernel.sysctls.insert(SysctlKey::ipv4_forwarding(), "0".to_owned())),
             "set net/ipv4/ip_forward to 1",
@@ -277,7 +283,7 @@ fn objects_of_other_programs_are_kept() {
     });
     observed.neighbours.insert((USUAL.bridge, ip("10.33.0.77")), None);
     observed.neighbours.insert((USUAL.bridge, ip("224.0.0.22")), Some(Mac([1, 0, 0x5e, 0, 0, 0x16])));
-    observed.port_macs.insert(("eth7".to_owned(), Mac([4; 6])));
+    observed.port_macs.insert(("eth7".to_owned(), Mac([4; 6])), EntryKind::Local);
     observed
         .devices
         .insert("eth7".to_owned(), ObservedDevice { master: Some(10), ..ObservedDevice::default() });
@@ -293,7 +299,7 @@ fn obsolete_objects_of_the_agent_are_removed() {
     observed.routes.insert(key("10.35.0.0/16"), old);
     observed.neighbours.insert((VXLAN, ip("10.35.0.1")), Some(Mac([6; 6])));
     observed.tunnels.insert((VXLAN, Mac([6; 6])), ip("192.168.0.3"));
-    observed.port_macs.insert(("vethwegone".to_owned(), Mac([4; 6])));
+    observed.port_macs.insert(("vethwegone".to_owned(), Mac([4; 6])), EntryKind::Local);
     observed.addresses.push(ObservedAddress {
         device: USUAL.bridge,
         address: ip("10.32.0.1"),
@@ -309,7 +315,7 @@ fn obsolete_objects_of_the_agent_are_removed() {
     assert_eq!(
         steps(&desired, &observed),
         [
-            "remove route 10.35.0.0/16 via 10.35.0.1 dev weave-vx src 10.33.0.1",
+            "remove route 10.35.0.0/16 metric 1 via 10.35.0.1 dev weave-vx src 10.33.0.1",
             "remove neighbour 10.35.0.1 from weave-vx",
             "remove the forwarding entry of 06:06:06:06:06:06 from weave-vx",
             "unbind 04:04:04:04:04:04 from port vethwegone",

@@ -109,7 +109,7 @@ impl Health {
         self.overlapping_routes = routes;
     }
 
-    pub(super) fn snapshot(&self, firewall_warnings: &[String]) -> NodeHealth {
+    pub(super) fn snapshot(&self, firewall_warnings: &[String], gates: Option<String>) -> NodeHealth {
         NodeHealth {
             is_applied: self.is_applied,
             problems: self.problems.iter().map(|problem| problem.text.clone()).collect(),
@@ -118,6 +118,7 @@ impl Health {
             passes: self.passes,
             complete_passes: self.complete_passes,
             is_bridge_full: self.is_bridge_full,
+            gates,
             foreign_firewall: firewall_warnings.to_vec(),
             foreign_routes: self.overlapping_routes.iter().map(ToString::to_string).collect(),
         }

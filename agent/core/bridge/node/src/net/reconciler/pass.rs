@@ -15,18 +15,21 @@ use std::collections::BTreeSet;
 use tokio::time::Instant;
 use weave_kernel::KernelError;
 use weave_kernel::names::MAX_PORTS;
+use weave_kernel::nftables::has_table;
+use weave_nftables::TableFamily;
+use weave_nftables::packet_path::POLICY_TABLE;
+use weave_proto::Names;
 
 use super::Reconciler;
 use super::schedule::FinishedPass;
-use crate::firewall::temporary_tables;
+use crate::firewall::{tags, temporary_tables};
 use crate::net::channels::{BridgeState, publish};
 use crate::net::error::{NetError, Problem};
-use crate::net::fail_closed::Protected;
 use crate::net::observe::{ObservedState, Scope};
 use crate::net::plan::{Plan, plan, steps_on_existing_devices};
 use crate::net::state::{DesiredState, TUNNEL_DEVICES};
 use crate::net::watch::{PortEvents, WatchFilter};
-use crate::net::{desired, overlap, runtime_bridges};
+use crate::net::{desired, gates, overlap, runtime_bridges};
 use crate::spec::NodeSpec;
 
 /// Attempts per pass. The second repairs what the kernel removed because of the first: a new MAC address
@@ -73,25 +76,19 @@ impl Reconciler {
             self.known.on_complete_pass();
         }
         let Some(spec) = self.current_spec(scope) else { return Ok(()) };
-        let closed = closed_ranges(&spec);
-        self.closed_node_rules.narrow(&closed);
         let mut problems = match desired::desired(&spec) {
             Ok(mut desired) => self.apply(&mut desired, scope)?,
             Err(error) => vec![Problem::of_node(&error)],
         };
         // This follows `apply`, which takes the queued notifications as handled.
         problems.extend(self.update_transit().err().map(|error| Problem::of_node(&error)));
-        self.closed_node_rules.set(closed);
-        for rules in [&self.channels.policy_rules, &self.closed_node_rules] {
-            problems
-                .extend(rules.repair(scope == Scope::Complete).err().map(|error| Problem::of_node(&error)));
-        }
         self.exits.forget_kernel();
         problems.extend(self.update_exits().err().map(|error| Problem::of_node(&error)));
         let removal = temporary_tables::remove_unused(&self.kernel.netfilter);
         problems.extend(removal.err().map(|error| Problem::of_node(&error)));
 
         if problems.is_empty()
+            && !self.awaits_policies
             && let Some(spec) = self.spec_for_probes()
         {
             self.foreign_firewalls.update(&mut self.kernel, &spec);
@@ -166,6 +163,10 @@ impl Reconciler {
             };
 
             self.follow_runtime_bridges(desired, &observed);
+            // No gate may be added without its tags.
+            if let Err(error) = self.restore_tags(desired.names, &observed) {
+                return Ok(vec![Problem::of_node(&error)]);
+            }
             let plan = plan(desired, &observed);
             if plan.steps.is_empty() {
                 // Earlier errors no longer matter. For example, a pod was deleted after the observation.
@@ -186,6 +187,25 @@ impl Reconciler {
             errors = self.kernel.execute(&plan.steps);
             attempt += 1;
         }
+    }
+
+    /// Writes the tables that tag packets, if they are missing. New gates need them first. Existing gates open only when all
+    /// other tables are back, and in a later transaction, so that no packet gets a tag after it has passed hooks without rules.
+    fn restore_tags(&mut self, names: &Names, observed: &ObservedState) -> Result<(), KernelError> {
+        let netfilter = &self.kernel.netfilter;
+        self.awaits_policies = false;
+        if tags::are_in_kernel(netfilter, names)? {
+            return Ok(());
+        }
+        if self.kernel.gates.is_err() || !observed.routes.contains_key(&gates::SWITCH) {
+            return tags::write(netfilter, names);
+        }
+        let needs_policies = *self.channels.needs_policies.borrow_and_update();
+        self.awaits_policies = needs_policies && !has_table(netfilter, TableFamily::Inet, POLICY_TABLE)?;
+        if self.awaits_policies || observed.firewall.objects.is_empty() {
+            return Ok(());
+        }
+        tags::write_behind_guard(netfilter, names)
     }
 
     /// Adds the bridges that must be closed to pods to the desired state. A new one does not count as a repair.
@@ -235,14 +255,6 @@ impl Reconciler {
             has_foreign_devices: self.transit.is_limited(),
         };
     }
-}
-
-/// Returns the addresses to which other hosts must not route packets through this node.
-fn closed_ranges(spec: &NodeSpec) -> Protected {
-    let pod_cidrs: Vec<_> = spec.pod_ranges().collect();
-    let addresses =
-        if spec.options.is_gateway { BTreeSet::new() } else { pod_cidrs.iter().copied().collect() };
-    Protected { names: spec.options.names, pod_cidrs, addresses }
 }
 
 /// Returns the state of the bridge. `None` if it does not exist.

@@ -30,8 +30,9 @@ fn an_empty_host_gets_the_complete_network() {
         routes,
         [
             "unreachable 10.32.0.0/12 metric 4278198272",
-            "10.33.0.0/16 dev weave scope link src 10.33.0.1 linkdown",
-            "10.34.0.0/16 via 10.34.0.1 dev weave-vx src 10.33.0.1 onlink",
+            "10.33.0.0/16  encap bpf out weave_gate_1 dev weave scope link src 10.33.0.1 metric 1 linkdown",
+            "10.34.0.0/16  encap bpf out weave_gate_1 via 10.34.0.1 dev weave-vx src 10.33.0.1 metric 1 onlink",
+            "169.254.67.82 dev weave scope link metric 6784 linkdown",
         ]
     );
     for device in ["weave", "weave-vx"] {
@@ -52,8 +53,8 @@ fn an_empty_host_gets_the_complete_network() {
     let tables = host.json("nft -j list tables");
     let tables: Vec<_> =
         tables["nftables"].as_array().unwrap().iter().filter_map(|entry| entry.get("table")).collect();
-    assert!(tables.iter().all(|table| table["name"] == "weave"));
-    assert_eq!(tables.len(), 2);
+    assert!(tables.iter().all(|table| table["name"] == "weave" || table["name"] == "weave_gates"));
+    assert_eq!(tables.len(), 4);
     assert!(node.health().is_applied, "{:?}", node.health());
 }
 
@@ -67,10 +68,13 @@ fn a_node_without_an_address_has_no_routes_to_pods() {
     desired.address = None;
     desired.own_ranges.clear();
     apply(&node, desired);
-    assert_eq!(host.run("ip route show proto 87").trim_end(), "unreachable 10.32.0.0/12 metric 4278198272");
+    assert_eq!(
+        host.run("ip route show proto 87 root 10.0.0.0/8").trim_end(),
+        "unreachable 10.32.0.0/12 metric 4278198272"
+    );
     assert!(host.succeeds("ip link show weave"));
     apply(&node, spec(1));
-    assert!(host.run("ip route show proto 87").contains("10.33.0.0/16 dev weave"));
+    assert!(host.run("ip route show proto 87 dev weave").contains("10.33.0.0/16"));
 }
 
 #[test]
@@ -127,8 +131,8 @@ fn a_split_range_has_routes_for_all_addresses() {
     desired.peers[1].ranges = [desired.peers[1].ranges[0], cidr("10.34.128.0/17")].into();
     apply(&node, desired);
     let routes = host.run("ip route show proto 87");
-    assert!(routes.contains("10.34.0.0/17 via 10.34.0.1"), "{routes}");
-    assert!(routes.contains("10.34.128.0/17 via 10.35.0.1"), "{routes}");
+    assert!(routes.contains("10.34.0.0/17  encap bpf out weave_gate_1 via 10.34.0.1"), "{routes}");
+    assert!(routes.contains("10.34.128.0/17  encap bpf out weave_gate_1 via 10.35.0.1"), "{routes}");
     assert!(!routes.contains("10.34.0.0/16"), "{routes}");
     let sources = host.run("nft list set inet weave sources");
     assert!(sources.contains("0x7a00000000030800 . 0xa228000 . 0xa22bfff"), "{sources}");
@@ -147,7 +151,10 @@ fn a_peer_with_an_ipv6_underlay_gets_a_device_of_its_own() {
     apply(&node, desired.clone());
     assert!(host.run("ip -d link show weave-vx6").contains("vxlan id 6784"));
     assert!(host.run("bridge fdb show dev weave-vx6").contains("7a:00:00:00:00:02 dst fd00::2"));
-    assert!(host.run("ip route show proto 87").contains("10.34.0.0/16 via 10.34.0.1 dev weave-vx6"));
+    assert!(
+        host.run("ip route show proto 87")
+            .contains("10.34.0.0/16  encap bpf out weave_gate_1 via 10.34.0.1 dev weave-vx6")
+    );
     desired.peers.clear();
     apply(&node, desired);
     assert!(!host.succeeds("ip link show weave-vx6"));
@@ -161,15 +168,21 @@ fn conflicting_objects_of_other_programs_are_reported_and_kept() {
     host.run("ip link add up0 type veth peer name up1");
     host.run("ip link set up0 up");
     host.run("ip link set up1 up");
-    host.run("ip route add 10.34.0.0/16 dev up0");
+    host.run("ip route add 10.34.0.0/16 dev up0 metric 1");
+    // This route precedes the agent's, as a narrower one would.
+    host.run("ip route add 10.35.0.0/16 dev up0");
     let node = host.node();
     let mut desired = spec(1);
     desired.peers = vec![route_to(2), route_to(3)];
     let error = try_apply(&node, desired).unwrap_err().to_string();
     assert!(error.contains("10.34.0.0/16"), "{error}");
     assert!(host.run("ip route show 10.34.0.0/16").contains("dev up0"));
+    let warnings = node.health().foreign_routes.concat();
+    assert!(warnings.contains("10.35.0.0/16") && warnings.contains("takes packets for pods"), "{warnings}");
     // The rest is applied.
-    assert!(host.run("ip route show proto 87").contains("10.35.0.0/16 via 10.35.0.1"));
+    assert!(
+        host.run("ip route show proto 87").contains("10.35.0.0/16  encap bpf out weave_gate_1 via 10.35.0.1")
+    );
 
     let other = Host::new();
     other.run("ip link add weave type veth peer name weave1");
@@ -195,7 +208,7 @@ fn a_used_udp_port_is_reported_once_with_the_remedy() {
     assert!(host.run("ip route show proto 87").contains("unreachable 10.32.0.0/12"));
     host.run("ip link delete vxlan-6784");
     until("the state is applied", || node.health(), |health| health.is_applied);
-    assert!(host.run("ip route show proto 87").contains("10.34.0.0/16 via"));
+    assert!(host.run("ip route show proto 87").contains("10.34.0.0/16  encap bpf out weave_gate_1 via"));
 }
 
 #[test]
@@ -210,5 +223,8 @@ fn an_invalid_peer_does_not_affect_others() {
     let error = try_apply(&node, desired).unwrap_err().to_string();
     assert!(error.contains("192.168.0.0/16") && error.contains("7a:00:00:00:00:02"), "{error}");
     let routes = host.run("ip route show proto 87");
-    assert!(routes.contains("10.35.0.0/16 via") && !routes.contains("10.34.0.0/16"), "{routes}");
+    assert!(
+        routes.contains("10.35.0.0/16  encap bpf out weave_gate_1 via") && !routes.contains("10.34.0.0/16"),
+        "{routes}"
+    );
 }

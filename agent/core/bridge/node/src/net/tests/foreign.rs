@@ -39,7 +39,10 @@ fn without_other_firewalls_nothing_is_probed_or_touched() {
     let (host, node, one, _two) = host_with_two_pods(|_| {}, spec(1));
     assert!(one.ping("10.33.0.3"));
     assert_eq!(node.health().foreign_firewall.concat(), "");
-    assert_eq!(host.run("nft list tables"), "table inet weave\ntable bridge weave\n");
+    assert_eq!(
+        host.run("nft list tables"),
+        "table bridge weave_gates\ntable inet weave_gates\ntable inet weave\ntable bridge weave\n"
+    );
 }
 
 #[test]

@@ -131,7 +131,10 @@ fn frames_from_an_unknown_port_are_dropped() {
         stranger.run("ip neigh replace 10.33.0.3 lladdr 5e:00:0a:21:00:03 dev eth0 nud permanent");
         two.host.run("ip neigh replace 10.33.0.99 lladdr 5e:00:0a:21:00:63 dev weave nud permanent");
         assert_stopped(&two, UnknownPort, || stranger.try_ping("10.33.0.1"));
-        assert_stopped(&two, UnknownPort, || stranger.try_ping("10.33.0.3"));
+        // The bridge passes no unicast frame between its ports, so no rule need count this one.
+        let seen = Capture::incoming(&two.victim, "eth0");
+        assert_eq!(stranger.try_ping("10.33.0.3"), Ping::Silence);
+        assert_eq!(seen.stop(&two.host, "10.33.0.3"), "");
         two.host.run(&format!("ip link del {name}"));
     }
 }
@@ -318,7 +321,7 @@ fn a_hundred_and_ten_pods_are_attached_at_once() {
         }
     });
     println!("110 pods: {:?}", started.elapsed());
-    assert_eq!(host.run("bridge fdb show").matches(" master weave static").count(), 110);
+    assert_eq!(host.run("bridge fdb show").matches(" master weave permanent").count(), 1 + 2 * 110);
     assert_eq!(host.run("ip neigh show dev weave nud permanent").lines().count(), 110);
     let one_by_one = Instant::now();
     for pod in &pods {

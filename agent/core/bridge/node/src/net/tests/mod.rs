@@ -2,6 +2,7 @@
 
 mod apply;
 mod foreign;
+mod gates;
 mod guard;
 mod icmp;
 mod idle;

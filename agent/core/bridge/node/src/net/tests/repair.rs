@@ -20,7 +20,7 @@ const DAMAGE: [&str; 46] = [
     "ip route del 10.34.0.0/16",
     "ip route del 10.33.0.0/16",
     "ip route flush proto 87",
-    "ip route replace 10.34.0.0/16 dev weave proto 87",
+    "ip route replace 10.34.0.0/16 dev weave proto 87 metric 1",
     "ip neigh del 10.34.0.1 dev weave-vx",
     "ip neigh replace 10.34.0.1 lladdr 02:00:00:00:00:99 nud permanent dev weave-vx",
     "ip neigh del 10.33.0.2 dev weave",
@@ -204,7 +204,7 @@ fn timed_port_is_configured_when_its_interface_appears() {
     host.run("ip link add vethweone type veth peer name eth0");
     let bindings = || host.run("bridge fdb show");
     until_noticed("the port is configured", bindings, |seen| {
-        seen.contains("5e:00:0a:21:00:02 dev vethweone master weave static")
+        seen.contains("5e:00:0a:21:00:02 dev vethweone master weave permanent")
     });
 }
 

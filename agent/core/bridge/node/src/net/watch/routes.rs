@@ -189,16 +189,16 @@ pub(in crate::net) enum Changed {
 /// Waits for changes of devices, addresses, routes, neighbours and settings.
 pub(in crate::net) struct RouteWatch {
     subscription: Subscription,
-    own_ports: Vec<u32>,
+    own_port: u32,
     pub(in crate::net) ports: PortEvents,
 }
 
 impl RouteWatch {
-    /// `own_ports` are those of the sockets by which the agent changes routes and rules. Must be called in a tokio runtime.
-    pub(in crate::net) fn open(own_ports: Vec<u32>) -> Result<Self, KernelError> {
+    /// `own_port` is that of the socket by which the agent changes routes and rules. Must be called in a tokio runtime.
+    pub(in crate::net) fn open(own_port: u32) -> Result<Self, KernelError> {
         Ok(Self {
             subscription: Subscription::open(NETLINK_ROUTE, &ROUTE_GROUPS)?,
-            own_ports,
+            own_port,
             ports: PortEvents::default(),
         })
     }
@@ -211,7 +211,7 @@ impl RouteWatch {
     /// Waits for a notification that the filter matches. Returns which objects may have changed.
     pub(in crate::net) async fn changed(&mut self, filter: &WatchFilter) -> Changed {
         let classify = &mut |header, payload: &[u8]| {
-            if is_own_route_change(&self.own_ports, header) {
+            if is_own_route_change(self.own_port, header) {
                 None
             } else {
                 filter.classify(header, payload, &mut self.ports)
@@ -226,16 +226,16 @@ impl RouteWatch {
         let keys = executed.iter().filter_map(neighbour_key).collect();
         self.subscription.drain(Changed::Objects(Scope::Complete), &mut |header, payload| {
             let is_own =
-                is_own_route_change(&self.own_ports, header) || is_about_neighbour(&keys, header, payload);
+                is_own_route_change(self.own_port, header) || is_about_neighbour(&keys, header, payload);
             if is_own { None } else { filter.classify(header, payload, &mut self.ports) }
         })
     }
 }
 
-/// Returns whether a notification is about a route or rule that a socket with one of these port numbers has changed.
-fn is_own_route_change(own_ports: &[u32], header: Header) -> bool {
+/// Returns whether a notification is about a route or rule that the socket with this port number has changed.
+const fn is_own_route_change(own_port: u32, header: Header) -> bool {
     matches!(header.kind, RTM_NEWROUTE | RTM_DELROUTE | RTM_NEWRULE | RTM_DELRULE)
-        && own_ports.contains(&header.sender)
+        && header.sender == own_port
 }
 
 /// Returns the IP address of the neighbour, or the MAC address of the forwarding entry, that a step changes.

@@ -12,8 +12,8 @@ use super::GROUPS_MASK;
 use crate::firewall::drop_reason::DropReason;
 use crate::firewall::elements::device;
 use crate::firewall::render::common::{
-    TUNNEL_PREFIX, count_and_drop, differs_network, leaving_overlay, marked_for_masquerade,
-    not_marked_for_masquerade, rule, without_dnat,
+    INTO_OVERLAY, TUNNEL_PREFIX, chain, count_and_drop, differs_network, leaving_overlay,
+    marked_for_masquerade, not_marked_for_masquerade, rule, without_dnat,
 };
 use crate::firewall::render::inputs::{PodFamily, SkeletonInputs};
 use crate::firewall::render::{icmp, masquerade};
@@ -77,7 +77,7 @@ pub(super) fn entering_overlay(inputs: &SkeletonInputs) -> Option<Chain> {
             rules.push(marked_for_masquerade(to_local_pod).source_nat(address));
         }
     }
-    Some(packet_path::INTO_OVERLAY.chain(rules))
+    Some(chain(INTO_OVERLAY, rules))
 }
 
 /// Returns the matches for the outside clients that a local pod sees with the node's address.

@@ -1,6 +1,6 @@
 //! The chains that close the agents' ports and the node's loopback addresses to pods.
 //!
-//! All base chains here are nat chains, which see only the first packet of a connection. So VXLAN and established
+//! These rules are in nat chains, which see only the first packet of a connection. So VXLAN and established
 //! connections cost nothing. Connections from before these rules are deleted ([`weave_kernel::conntrack`]). If the
 //! administrator exempts pods' packets from connection tracking, pods can reach the agents.
 //!
@@ -9,14 +9,14 @@
 //! the packet with its own address.
 
 use weave_kernel::names::DEVICE_PREFIX;
-use weave_nftables::{Chain, Field, packet_path};
+use weave_nftables::{Chain, Field, Verdict, packet_path};
 use weave_proto::Names;
 
 use crate::firewall::drop_reason::DropReason;
 use crate::firewall::elements::{Set, device};
 use crate::firewall::render::common::{
-    DESTINATION, DESTINATION_PORT, SOURCE_PORT, chain, count_and_drop, equals_prefix, leaving_overlay, rule,
-    to_agent_port,
+    DESTINATION, DESTINATION_PORT, FixedChain, SOURCE_PORT, chain, count_and_drop, equals_prefix,
+    leaving_overlay, rule, to_agent_port,
 };
 use crate::firewall::render::inputs::{PodFamily, SkeletonInputs};
 
@@ -69,7 +69,7 @@ pub(super) fn to_other_agents(inputs: &SkeletonInputs) -> Chain {
             rules.push(count_and_drop(to_listener, DropReason::PodToAgent));
         }
     }
-    rules.push(rule().tcp().accept());
+    rules.push(rule().tcp().verdict(Verdict::Return));
 
     // UDP: the agents' ports at any address outside the overlay.
     let from_range = families.iter().map(|family| family.sent_from_range(rule()));
@@ -90,7 +90,7 @@ pub(super) fn to_other_agents(inputs: &SkeletonInputs) -> Chain {
         }
     }
 
-    packet_path::OTHER_AGENTS_PORTS.chain(rules)
+    chain(FixedChain::ToOtherAgents.name(), rules)
 }
 
 /// Drops connections from other hosts and pods to 127.0.0.0/8, before other programs translate their
