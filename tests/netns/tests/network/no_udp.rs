@@ -9,7 +9,7 @@ use weave_netns::ns::Netns;
 use weave_netns::probe::{self, Flow, Probe};
 use weave_netns::program::Version;
 use weave_netns::proxy::{PROXY_PASSWORD, Proxy, TCP_PORT};
-use weave_netns::wait::throughout;
+use weave_netns::wait::{throughout, until};
 use weave_netns::{AgentOptions, Host, Pair, Pod, eventually, run_in_lab};
 
 const STALL: Duration = Duration::from_secs(10);
@@ -170,8 +170,10 @@ fn two_nodes_without_udp_communicate_through_either_of_two_hubs() {
         let listening = pair.hosts[0].ns()?.run("ss -Hltn")?;
         ensure!(!listening.contains(&format!(":{TCP_PORT} ")), "a node listens by default: {listening}");
 
-        let path = pair.hosts[0].path_to(&pair.hosts[1])?;
-        ensure!(path["name"] == "relay" && path["encrypted"] == true, "{path}");
+        // Packets can pass before the status shows their path.
+        let shown = || pair.hosts[0].path_to(&pair.hosts[1]);
+        let path = until("a hub relays", shown, |path| path["name"] == "relay")?;
+        ensure!(path["encrypted"] == true, "{path}");
         let is_first = hubs[0].status(&[])?["name"] == path["via"];
         hubs[usize::from(!is_first)].power_off()?;
         pair.wait_reachable("the other hub relays")?;
