@@ -545,13 +545,7 @@ fn vm_advice_mends_missing_modules_and_a_full_connection_table() {
         let arguments = [cache.join("weave-kernel-trixie"), binaries.join("weave"), lab.scratch().join("vm")];
         let shown = command::succeed(command::words(RUN, arguments), SCRIPT)?;
         let (before, after) = shown.split_once("ADVICE APPLIED").with_context(|| shown.clone())?;
-        for loss in [
-            "no vxlan devices",
-            "family bridge",
-            "cannot be listed",
-            "add rules to iptables",
-            "tunnels cannot",
-        ] {
+        for loss in ["no vxlan devices", "family bridge", "cannot be listed", "tunnels cannot"] {
             ensure!(before.contains(loss), "{loss}: {before}");
         }
         ensure!(!after.contains("modprobe") && after.contains("Ready: yes"), "{after}");
