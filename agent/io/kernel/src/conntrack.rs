@@ -15,7 +15,7 @@ pub use self::connection::Connection;
 pub use self::delete::{delete_connections, delete_entries, delete_udp_entries, delete_untranslated};
 pub use self::entry::Tuple;
 use self::entry::{SUBSYSTEM, for_each_entry, list_all, tuples};
-pub use self::label::{LabelChanges, set_label};
+pub use self::label::{Connections, LabelChanges, set_label};
 pub use self::open::{OpenConnection, for_each_open};
 use crate::Netlink;
 use crate::uapi::IPCTNL_MSG_CT_GET_STATS;

@@ -5,8 +5,7 @@ use std::io;
 use std::net::IpAddr;
 
 use weave_kernel::Netlink;
-use weave_kernel::conntrack::{self, Tuple};
-use weave_nftables::IpFamily;
+use weave_kernel::conntrack::{self, Connections, Tuple};
 use weave_policy::{Packet, nftables};
 
 /// How many connections [`cut_forbidden`] stopped and resumed.
@@ -16,7 +15,7 @@ pub(super) struct CutCounts {
     pub(super) resumed: usize,
 }
 
-/// Stops the existing connections whose first packet `is_allowed` refuses, and lets the others continue. It also
+/// Stops the `connections` whose first packet `is_allowed` refuses, and lets the others continue. It also
 /// gets the destination before translation.
 ///
 /// Forbidden connections get a label, and the table drops their packets in both directions. Deleting their
@@ -28,10 +27,10 @@ pub(super) struct CutCounts {
 /// Returns an error if the connections cannot be listed or changed.
 pub(super) fn cut_forbidden(
     netfilter: &Netlink,
-    families: &[IpFamily],
+    connections: Connections<'_>,
     mut is_allowed: impl FnMut(&Packet, IpAddr) -> bool,
 ) -> io::Result<CutCounts> {
-    let mut is_forbidden = |original: Tuple, replies: Tuple| {
+    let is_forbidden = |original: Tuple, replies: Tuple| {
         // The table sees the translated destination, from which replies come, and the original source.
         !is_allowed(
             &Packet {
@@ -43,11 +42,6 @@ pub(super) fn cut_forbidden(
             original.destination,
         )
     };
-    let mut result = CutCounts::default();
-    for &family in families {
-        let changes = conntrack::set_label(netfilter, family, nftables::FORBIDDEN, &mut is_forbidden)?;
-        result.stopped += changes.labelled;
-        result.resumed += changes.cleared;
-    }
-    Ok(result)
+    let changes = conntrack::set_label(netfilter, connections, nftables::FORBIDDEN, is_forbidden)?;
+    Ok(CutCounts { stopped: changes.labelled, resumed: changes.cleared })
 }

@@ -108,6 +108,8 @@ pub struct PolicyEngine {
     waiting: Vec<oneshot::Sender<Result<(), EnforceError>>>,
     /// The search for existing connections that the policies forbid.
     cut_job: PacedJob,
+    /// Whether the next search must cover all connections, whichever pods have changed.
+    needs_full_cut: bool,
     /// The comparison of the kernel's rules with the policies.
     verify_job: PacedJob,
     /// How often the kernel has refused the rules.
@@ -158,6 +160,7 @@ impl PolicyEngine {
             waiting: Vec::new(),
             // The agent may have ended between a change and the search.
             cut_job: PacedJob::new(CUT_PAUSE, Duration::ZERO, now),
+            needs_full_cut: true,
             verify_job: PacedJob::new(VERIFY_PAUSE, VERIFY_INTERVAL, now),
             errors: 0,
             denials: DenialCounter::default(),
@@ -381,7 +384,7 @@ impl PolicyEngine {
             let has_expired = self.domains.expire(now);
             if has_expired {
                 // The search also finds the expired resolutions that no connection needs.
-                self.cut_job.request(now);
+                self.request_full_cut(now);
             }
         }
         if self.startup.has_pods() {

@@ -10,6 +10,7 @@
 //! belongs.
 
 mod addresses;
+mod affected;
 mod blocks;
 mod chains;
 mod changes;
@@ -31,6 +32,7 @@ use chains::Chains;
 use pods::PodCompiler;
 use sets::{PodIndex, SetKey};
 
+pub use affected::Affected;
 pub use sets::ipv4;
 
 /// Keeps the compiled policies for the pods of this node up to date.
@@ -48,6 +50,7 @@ pub struct Compiler {
     keys: BTreeMap<String, SetKey>,
     /// Addresses of pods of this node whose chains are not up to date.
     outdated: BTreeSet<Ipv4Addr>,
+    affected: Affected,
 }
 
 impl Compiler {
@@ -82,6 +85,7 @@ impl Compiler {
         }
 
         self.ruleset.ipv6 = range;
+        self.affected = Affected::All;
         let has_other_owners = self.addresses.set_ipv6(range, &self.cluster.pods);
         if has_other_owners {
             self.outdate_all();
@@ -171,6 +175,7 @@ impl Compiler {
     fn outdate_all(&mut self) {
         // `install` drops the sets without a key, and computes those that the new chains use.
         self.keys.clear();
+        self.affected = Affected::All;
         self.outdated.extend(self.addresses.attached());
     }
 
@@ -183,12 +188,18 @@ impl Compiler {
         &self.ruleset
     }
 
+    /// Returns the connections that the changes since the last call can concern.
+    pub const fn take_affected(&mut self) -> Affected {
+        std::mem::replace(&mut self.affected, Affected::NONE)
+    }
+
     fn pod_at(&self, address: Ipv4Addr) -> Option<&Pod> {
         self.addresses.running_pod(address, &self.cluster)
     }
 
     /// Updates all that depends on the pod with this address.
     fn update_address(&mut self, address: Ipv4Addr) {
+        self.affected.add(address);
         let pod = self.addresses.running_pod(address, &self.cluster);
         for (name, elements) in &mut self.ruleset.sets {
             if let Some(key) = self.keys.get(name) {

@@ -46,7 +46,7 @@ pub mod v1;
 
 pub use annotation::{DOMAINS_ANNOTATION, MAX_DESTINATIONS};
 pub use cluster_policy::ClusterNetworkPolicy;
-pub use compile::{Compiler, ipv4};
+pub use compile::{Affected, Compiler, ipv4};
 pub use connectivity::{PodConnectivity, Reachable, connectivity, connectivity_of};
 pub use domain::{DomainName, DomainPattern, InvalidDomain};
 pub use evaluate::{

@@ -41,7 +41,7 @@ pub fn delete_entries(netfilter: &Netlink, addresses: &BTreeSet<IpAddr>) -> io::
 }
 
 /// Returns requests for lists that together have at least the entries of these addresses.
-fn lists_for(addresses: &BTreeSet<IpAddr>) -> Vec<Vec<u8>> {
+pub(super) fn lists_for(addresses: &BTreeSet<IpAddr>) -> Vec<Vec<u8>> {
     let mut requests = Vec::new();
     let mut ipv4 = Vec::new();
     for address in addresses {

@@ -2,12 +2,14 @@
 //!
 //! An entry has 128 bits for labels, which firewall rules can match. A label is a mask of these bits.
 
+use std::collections::BTreeSet;
 use std::io;
+use std::net::IpAddr;
 
 use rustix::io::Errno;
 use weave_nftables::IpFamily;
 
-use super::delete::deletion;
+use super::delete::{deletion, lists_for};
 use super::entry::{Tuple, change, for_each_entry, has_label, ignore_expired, list_all, request_for, tuples};
 use crate::uapi::{CTA_LABELS, CTA_LABELS_MASK, IPCTNL_MSG_CT_NEW};
 use crate::{Netlink, errno};
@@ -21,20 +23,29 @@ pub struct LabelChanges {
     pub cleared: usize,
 }
 
-/// Sets a label on the connections for which `is_labelled` returns true, and clears it on all others.
+/// The connections that [`set_label`] must examine. It may examine others, too.
+#[derive(Debug, Clone, Copy)]
+pub enum Connections<'a> {
+    /// All of these families.
+    All(&'a [IpFamily]),
+    /// Those that have one of these addresses as the source of either direction. The kernel finds them much faster.
+    Of(&'a BTreeSet<IpAddr>),
+}
+
+/// Sets a label on the `connections` for which `is_labelled` returns true, and clears it on the others.
 /// `is_labelled` gets the original direction and that of the replies.
 ///
 /// An entry that needs the label but has no room for it is deleted. An entry has room only if a rule that
 /// uses labels existed when its connection began.
 pub fn set_label(
     netfilter: &Netlink,
-    family: IpFamily,
+    connections: Connections<'_>,
     label: [u8; 16],
     mut is_labelled: impl FnMut(Tuple, Tuple) -> bool,
 ) -> io::Result<LabelChanges> {
     let mut to_label = Vec::new();
     let mut to_clear = Vec::new();
-    for_each_entry(netfilter, &list_all(family), |entry| {
+    let mut examine = |entry: &[u8]| {
         let Some((original, replies)) = tuples(entry) else { return };
         match (is_labelled(original, replies), has_label(entry, label)) {
             (true, false) => {
@@ -46,7 +57,14 @@ pub fn set_label(
             (false, true) => to_clear.push(label_change(entry, original, label, LabelAction::Clear)),
             (true, true) | (false, false) => {}
         }
-    })?;
+    };
+    let lists = match connections {
+        Connections::All(families) => families.iter().copied().map(list_all).collect(),
+        Connections::Of(addresses) => lists_for(addresses),
+    };
+    for list in lists {
+        for_each_entry(netfilter, &list, &mut examine)?;
+    }
 
     let changes = LabelChanges { labelled: to_label.len(), cleared: to_clear.len() };
     change(netfilter, &to_clear)?;

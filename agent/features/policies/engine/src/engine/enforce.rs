@@ -6,13 +6,15 @@
 
 use std::collections::BTreeSet;
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use rustix::time::{ClockId, clock_gettime};
 use tokio::time::Instant;
+use weave_kernel::conntrack::Connections;
 use weave_os::sync::lock;
-use weave_policy::{Packet, nftables};
+use weave_policy::{Affected, Packet, nftables};
 use weave_reporting::notes::ProblemKind;
 
 use super::handle::EnforceError;
@@ -38,7 +40,7 @@ impl PolicyEngine {
                     self.enforcement.restored = Some(now);
                 }
                 // Connections that began without the rules would otherwise continue.
-                self.cut_job.request(now);
+                self.request_full_cut(now);
             }
             Err(error) => tracing::warn!(%error, "cannot check the rules for network policies"),
         }
@@ -65,14 +67,22 @@ impl PolicyEngine {
             self.publish();
         }
         match self.domains.apply(&mut self.compiler) {
-            Ok(TableUpdate::Unchanged) => Ok(()),
+            Ok(TableUpdate::Unchanged) => {
+                // Changes that leave the rules alone concern no connection.
+                if self.cut_job.due().is_none() {
+                    self.compiler.take_affected();
+                }
+                Ok(())
+            }
             Ok(TableUpdate::Written) => {
                 self.on_new_rules(now);
                 Ok(())
             }
             Err(error) => {
                 self.errors += 1;
-                // The search for forbidden connections uses the compiler's rules, so it is needed anyway.
+                // The search for forbidden connections uses the compiler's rules, so it is needed anyway. Until the
+                // kernel accepts them, it lets any pod's connections begin under the former ones.
+                self.needs_full_cut = true;
                 self.on_new_rules(now);
                 Err(EnforceError::Refused(Arc::new(error)))
             }
@@ -94,6 +104,12 @@ impl PolicyEngine {
         self.publish();
     }
 
+    /// Requests a search among all connections, and not only among those of the changed pods.
+    pub(super) fn request_full_cut(&mut self, now: Instant) {
+        self.needs_full_cut = true;
+        self.cut_job.request(now);
+    }
+
     /// Stops the existing connections that the policies forbid. A failed attempt is repeated.
     pub(super) fn cut(&mut self) {
         let start = processor_time();
@@ -112,28 +128,41 @@ impl PolicyEngine {
             Err(error) => {
                 self.enforcement.cut_error = Some(error.to_string());
                 tracing::warn!(%error, "cannot stop existing connections that network policies forbid");
-                self.cut_job.request(Instant::now());
+                self.request_full_cut(Instant::now());
             }
         }
     }
 
-    /// Stops or resumes each tracked connection. Then forgets the expired resolutions that none of them needs.
+    /// Stops or resumes the tracked connections that the changes can concern. After a search among all, forgets the
+    /// expired resolutions that none of them needs.
     fn cut_connections(&mut self) -> io::Result<CutCounts> {
+        let (affected, needs_all) = (self.compiler.take_affected(), std::mem::take(&mut self.needs_full_cut));
         let ruleset = self.compiler.compile();
+        let addresses: BTreeSet<IpAddr>;
+        let connections = match affected {
+            // No pod has changed if the rules were written for another reason.
+            Affected::Pods(pods) if !needs_all && !pods.is_empty() => {
+                let twins = pods.iter().filter_map(|&pod| ruleset.ipv6?.address(pod));
+                addresses = twins.map(IpAddr::V6).chain(pods.iter().copied().map(IpAddr::V4)).collect();
+                Connections::Of(&addresses)
+            }
+            Affected::Pods(_) | Affected::All => Connections::All(nftables::families(ruleset)),
+        };
         let resolutions = self.domains.resolutions();
         let own_addresses = own::all_addresses(ruleset.ipv6.is_some()).map_err(io::Error::other)?;
         let mut resolved_ends = BTreeSet::new();
-        let result =
-            cut_forbidden(&self.tracking, nftables::families(ruleset), |packet: &Packet, original| {
-                // Pods resolve names during the search, so each connection needs the current ones.
-                let names = lock(resolutions).names(packet.source, packet.destination);
-                if !names.is_empty() {
-                    resolved_ends.insert((packet.source, packet.destination));
-                }
-                // A node can always reach its pods.
-                own_addresses.contains(&packet.source) || ruleset.allows_translated(packet, original, &names)
-            })?;
-        lock(resolutions).remove_unused(&resolved_ends);
+        let result = cut_forbidden(&self.tracking, connections, |packet: &Packet, original| {
+            // Pods resolve names during the search, so each connection needs the current ones.
+            let names = lock(resolutions).names(packet.source, packet.destination);
+            if !names.is_empty() {
+                resolved_ends.insert((packet.source, packet.destination));
+            }
+            // A node can always reach its pods.
+            own_addresses.contains(&packet.source) || ruleset.allows_translated(packet, original, &names)
+        })?;
+        if let Connections::All(_) = connections {
+            lock(resolutions).remove_unused(&resolved_ends);
+        }
         Ok(result)
     }
 }

@@ -15,6 +15,7 @@ use weave_proto::names::USUAL;
 
 use super::*;
 use crate::cut::{CutCounts, cut_forbidden};
+use weave_kernel::conntrack::Connections;
 use weave_node::net::lab::*;
 
 mod random;
@@ -201,8 +202,9 @@ fn a_forbidden_connection_stops_until_it_is_allowed_again() {
     };
     let mut byte = [0];
     let netfilter = network.router.inside(|| Netlink::open_netfilter().unwrap());
-    let cut =
-        |ruleset: Ruleset| cut_forbidden(&netfilter, &[IpFamily::V4], |it, _| ruleset.allows(it)).unwrap();
+    let cut = |ruleset: Ruleset| {
+        cut_forbidden(&netfilter, Connections::All(&[IpFamily::V4]), |it, _| ruleset.allows(it)).unwrap()
+    };
     let stopped = CutCounts { stopped: 1, resumed: 0 };
     // The kernel tracks connections only if a rule needs it. Without the agent's table it has no room for labels.
     let tracking = "table ip other { chain forward { type filter hook forward priority 0; ct state new; }; }";
@@ -221,7 +223,12 @@ fn a_forbidden_connection_stops_until_it_is_allowed_again() {
     table.apply(&isolated()).unwrap();
     client.write_all(b"1").unwrap();
     server.read_exact(&mut byte).unwrap();
-    assert_eq!(cut(isolated()), stopped);
+    let cut_at = |address: IpAddr| {
+        let (ruleset, addresses) = (isolated(), [address].into());
+        cut_forbidden(&netfilter, Connections::Of(&addresses), |it, _| ruleset.allows(it)).unwrap()
+    };
+    assert_eq!(cut_at([10, 32, 0, 99].into()), CutCounts::default(), "the kernel filters the list");
+    assert_eq!(cut_at(SERVER.into()), stopped);
     assert_eq!(cut(isolated()), CutCounts::default());
     client.write_all(b"2").unwrap();
     assert_silent(&mut server);

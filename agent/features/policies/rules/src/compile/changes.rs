@@ -9,15 +9,17 @@ use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
 
-use super::Compiler;
 use super::sets::{PodIndex, SetKey, ipv4};
+use super::{Affected, Compiler};
 use crate::labels::Labels;
 use crate::model::{Change, Node, ObjectName, Pod, Pods, Policy, PolicyKind, Separation, Update};
 
 impl Compiler {
     /// Applies a change that the API server reports. Returns whether anything has changed.
     pub fn update(&mut self, change: Change) -> bool {
-        match change {
+        // These two note the affected addresses themselves.
+        let is_about_addresses = matches!(change, Change::Pods(Update::One(..)) | Change::Separation(_));
+        let is_changed = match change {
             Change::Pods(Update::One(name, pod)) => self.set_pod(name, pod),
             Change::Pods(Update::All(pods)) => self.set_pods(pods),
             Change::NetworkPolicies(Update::One(name, policy))
@@ -35,7 +37,11 @@ impl Compiler {
             Change::Resolvers(resolvers) => self.set_resolvers(resolvers),
             Change::ContainerRanges(ranges) => self.set_container_ranges(ranges),
             Change::Separation(separation) => self.set_separation(separation),
+        };
+        if is_changed && !is_about_addresses {
+            self.affected = Affected::All;
         }
+        is_changed
     }
 
     fn set_namespaces(&mut self, update: Update<String, Labels>) -> bool {

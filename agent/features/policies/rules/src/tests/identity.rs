@@ -132,3 +132,16 @@ fn shared_address_belongs_to_the_pod_with_the_newer_sandbox() {
         assert_eq!(admits(&mut compiler, CLIENT), is_admitted, "{stranger} {started}");
     }
 }
+
+#[test]
+fn change_of_a_pod_affects_only_its_addresses() {
+    let mut compiler = node_of_server();
+    assert_eq!(compiler.take_affected(), crate::Affected::All);
+    report(&mut compiler, pod("x", "b", "10.1.0.9"));
+    assert_eq!(compiler.take_affected(), crate::Affected::Pods([CLIENT, UNUSED].into()));
+    assert_eq!(compiler.take_affected(), crate::Affected::NONE);
+
+    compiler.update(Change::NetworkPolicies(Update::All([].into())));
+    report(&mut compiler, pod("x", "b", "10.1.0.2"));
+    assert_eq!(compiler.take_affected(), crate::Affected::All);
+}
