@@ -220,11 +220,6 @@ impl Cluster {
         self.encrypts = true;
     }
 
-    /// Returns whether the store had a ring at the start, so that an agent has run in the cluster before.
-    pub const fn has_ring(&self) -> bool {
-        self.has_ring
-    }
-
     /// Returns access to objects in the namespace of the agents.
     fn objects<K: Resource<Scope = NamespaceResourceScope, DynamicType = ()>>(&self) -> Api<K> {
         Api::namespaced(self.client.clone(), &self.namespace)

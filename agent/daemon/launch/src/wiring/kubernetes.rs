@@ -45,7 +45,7 @@ impl Wiring {
         if joined.is_unregistered {
             self.membership.send_replace(Membership::Unregistered);
         }
-        self.routes.load_saved(joined.cluster.has_ring());
+        self.routes.load_saved();
     }
 
     /// Starts the client of the API server. Also forwards each new status to the servers that `join_cluster`

@@ -65,22 +65,10 @@ impl RouteFeed {
         self.report(error.map(|error| error.to_string()).as_deref());
     }
 
-    /// Publishes the routes that the cluster had during the last run. `has_run` says whether this node has been
-    /// in the cluster before.
-    pub fn load_saved(&self, has_run: bool) {
-        let saved: Option<RouteList> = if self.file.exists() {
-            self.file.load(json).flatten()
-        } else if has_run {
-            // The last agent had a version without routes.
-            Some(RouteList::default())
-        } else {
-            // This `null` tells a start after an early crash from an upgrade. The status shows a failed write.
-            if let Err(error) = self.file.write_json(&None::<RouteList>) {
-                tracing::debug!(%error, "cannot mark the routes as unknown");
-            }
-            None
-        };
-        match saved {
+    /// Publishes the routes that the cluster had during the last run. Without them, new pods wait for the API server.
+    pub fn load_saved(&self) {
+        // Releases up to 0.7.0 have saved `null` for unknown routes.
+        match self.file.load(json::<Option<RouteList>>).flatten() {
             Some(routes) => self.set(routes),
             None => self.holds.set_quietly(Hold::Routes, Some(WAITING.to_owned())),
         }
@@ -112,13 +100,26 @@ mod tests {
             std::fs::write(dir.path().join(ROUTES.name), &text).unwrap();
             let feed = RouteFeed::new(dir.path(), &Holds::default(), &Notes::default());
 
-            feed.load_saved(true);
+            feed.load_saved();
 
             let routes = feed.current().unwrap();
             assert_contains(&json!(routes), &text.parse().unwrap());
             count += routes.len();
         }
         assert!(count > 0, "no release has saved a route");
+    }
+
+    #[test]
+    fn missing_or_damaged_file_leaves_the_routes_unknown() {
+        for content in [None, Some("null"), Some("[{")] {
+            let dir = tempfile::tempdir().unwrap();
+            if let Some(content) = content {
+                std::fs::write(dir.path().join(ROUTES.name), content).unwrap();
+            }
+            let feed = RouteFeed::new(dir.path(), &Holds::default(), &Notes::default());
+            feed.load_saved();
+            assert_eq!(feed.current(), None, "{content:?}");
+        }
     }
 
     #[test]
