@@ -35,6 +35,8 @@ pub(super) enum FoundFile {
     Spare(String),
     /// The reason why the file is skipped, although the operator may expect it to count.
     Skipped(&'static str),
+    /// A folder below the given one that has no manifest at any depth.
+    EmptyFolder,
     /// The reason why the file or folder cannot be read.
     Unreadable(io::Error),
 }
@@ -54,6 +56,9 @@ pub(super) fn walk(path: &Path, folders: &mut BTreeSet<PathBuf>, visit: &mut imp
             // A visible link can lead into a hidden folder. The copy keeps that from counting as visited.
             walk_hidden(path, &mut folders.clone(), visit);
         } else if path.is_dir() {
+            if manifest_files(path).is_ok_and(|files| files.is_empty()) {
+                visit(path, FoundFile::EmptyFolder);
+            }
             walk(path, folders, visit);
         } else if let Some(found) = found_in_folder(path, |max_mib| read_regular(path, max_mib)) {
             visit(path, found);

@@ -145,7 +145,7 @@ impl Manifests {
 fn lacks_manifest(found: &FoundFile) -> bool {
     match found {
         FoundFile::Text { documents: Ok(documents), .. } => !documents.iter().any(is_manifest),
-        FoundFile::Skipped(_) => true,
+        FoundFile::Skipped(_) | FoundFile::EmptyFolder => true,
         FoundFile::Text { documents: Err(_), .. }
         | FoundFile::Comments
         | FoundFile::Spare(_)

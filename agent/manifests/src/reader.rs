@@ -76,6 +76,7 @@ impl Reader {
         match found {
             FoundFile::Text { documents, no_break_line } => self.add_file(file, documents, no_break_line),
             FoundFile::Comments => self.add_found(file, FoundFile::Skipped(files::EMPTY)),
+            FoundFile::EmptyFolder => {}
             FoundFile::Spare(text) => {
                 self.spare_policies.extend(Manifests::parse(&file.to_string_lossy(), text).policy_files)
             }

@@ -1,6 +1,6 @@
 //! Decides which policies are in force after the folder was read.
 //!
-//! A reading can lack a policy that the operator has not removed. So a policy stays while its file is a
+//! A reading can lack a policy that the operator has not removed. So a policy stays while its file or its subfolder is a
 //! [`Gap`]: being written, unreadable or empty. Changes of the other files apply meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -138,7 +138,8 @@ impl Content {
 
     /// Returns whether the folder exists, and has no file that could be meant as a manifest.
     pub(super) fn is_blank(&self) -> bool {
-        !self.is_missing && self.found.objects.is_empty() && self.gaps.is_empty() && self.notes.is_empty()
+        let has_file = self.gaps.iter().any(|(path, gap)| *gap != Gap::NoManifest || !path.is_dir());
+        !self.is_missing && self.found.objects.is_empty() && !has_file && self.notes.is_empty()
     }
 
     /// Returns why this cannot be the first content of the folder. `None` if it was read whole, and has

@@ -209,3 +209,17 @@ fn deleting_the_last_policy_holds_no_container() {
     lab.restart(&lab.folder.in_force.clone());
     assert_eq!(lab.folder.hold_reason(), None);
 }
+
+#[test]
+fn emptied_subfolder_keeps_its_policies_until_it_is_deleted() {
+    let mut lab = Lab::new();
+    let team = lab.folder.path.join("team");
+    lab.write("team/deep/c.yaml", &policy("c"));
+    assert_eq!(lab.after(1), "abc");
+    fs::remove_dir_all(team.join("deep")).unwrap();
+    lab.write("team/.git", "gitdir: elsewhere");
+    assert_eq!(lab.after(60), "abc");
+    lab.assert_warning("team: it has no manifest. Its last policies stay in force");
+    fs::remove_dir_all(&team).unwrap();
+    assert_eq!((&*lab.after(6), lab.folder.warning()), ("ab", None));
+}
