@@ -64,9 +64,21 @@ fn container_waits_for_the_directory_or_its_saved_copy() {
         eventually("the agent knows the containers", || {
             host.ensure_fails(&["policy", "why", "lab/first", "lab/server", "80"], "is denied")
         })?;
-        Probe::tcp(client.ns(), server.service())
-            .with_control(Probe::tcp(&node, server.service()))
-            .ensure_dropped()
+        let denied =
+            Probe::tcp(client.ns(), server.service()).with_control(Probe::tcp(&node, server.service()));
+        denied.ensure_dropped()?;
+
+        // They also do if only the kernel has these rules, and an empty mount point replaces the directory.
+        host.stop_agent()?;
+        for copy in ["policy-dir.json", "network-policies.json"] {
+            fs::remove_file(host.data_dir().join(copy))?;
+        }
+        fs::create_dir(&folder)?;
+        host.relaunch()?;
+        wait_held(&host, "has no policy")?;
+        denied.ensure_dropped()?;
+        write_policy(&host)?;
+        ensure_closed("third").map(drop)
     });
 }
 

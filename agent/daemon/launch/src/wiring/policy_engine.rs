@@ -79,8 +79,11 @@ impl Wiring {
         let inputs = weave_policy_engine::Inputs { changes, announced, new_pods, notes, policy_need };
         let (mut engine, handle) =
             PolicyEngine::new(&self.paths.data_dir, self.paths.names, inputs).context(NO_ACCESS)?;
-        if !settings.kubernetes.kubernetes && !settings.has_container_policies() {
-            engine.expect_no_policies();
+        if !settings.kubernetes.kubernetes {
+            engine.expect_no_api_server();
+            if !settings.has_container_policies() {
+                engine.expect_no_policies();
+            }
         }
         engine.set_pod_cidr(settings.network.range);
         engine.configure_domains(settings.domains.options(derived::pod_network(settings)));

@@ -43,7 +43,8 @@ use weave_reporting::notes::{Notes, ProblemKind};
 use self::handle::Request;
 pub use self::handle::{EnforceError, PolicyHandle};
 use self::paced_job::{PacedJob, Pause};
-use self::startup::{LastRun, Startup};
+pub use self::startup::LastRun;
+use self::startup::Startup;
 use super::containers::ContainerNames;
 use super::denials::DenialCounter;
 use super::domains::{DomainOptions, Domains};
@@ -99,6 +100,7 @@ pub struct PolicyEngine {
     multicast_range: Option<Cidr>,
     /// False on a node without a source of policies, which has rules only to separate networks.
     expects_policies: bool,
+    has_api_server: bool,
     /// Whether the kernel may have the table.
     has_table: bool,
     startup: Startup,
@@ -156,6 +158,7 @@ impl PolicyEngine {
             container_names: None,
             multicast_range: None,
             expects_policies: true,
+            has_api_server: true,
             has_table: true,
             waiting: Vec::new(),
             // The agent may have ended between a change and the search.
@@ -174,7 +177,8 @@ impl PolicyEngine {
 
         let resolutions = Arc::clone(engine.domains.resolutions());
         let awaits_policies = Arc::clone(&engine.awaits_policies);
-        let handle = PolicyHandle::new(sender, engine.status.subscribe(), resolutions, awaits_policies);
+        let handle =
+            PolicyHandle::new(sender, engine.status.subscribe(), resolutions, awaits_policies, last_run);
         Ok((engine, handle))
     }
 
@@ -183,6 +187,11 @@ impl PolicyEngine {
     pub fn expect_no_policies(&mut self) {
         self.expects_policies = false;
         self.publish();
+    }
+
+    /// Leaves the warning about missing policies to their source on a host.
+    pub const fn expect_no_api_server(&mut self) {
+        self.has_api_server = false;
     }
 
     const fn needs_table(&self) -> bool {

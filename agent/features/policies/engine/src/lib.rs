@@ -18,7 +18,7 @@ mod warnings;
 pub use containers::{ContainerNames, RemovedContainers};
 pub use denials::denied_by;
 pub use domains::DomainOptions;
-pub use engine::{EnforceError, Inputs, PolicyEngine, PolicyHandle};
+pub use engine::{EnforceError, Inputs, LastRun, PolicyEngine, PolicyHandle};
 pub use gate::AttachGate;
 pub use hold::PacketHold;
 pub use table::Ipv6Transition;

@@ -47,6 +47,8 @@ pub struct Folder {
     in_force: Option<FiledPolicies>,
     /// Whether `saved_file` has `in_force`.
     is_saved: bool,
+    /// Whether an earlier run may have had policies that are lost. A blank folder does not replace them.
+    has_lost_policies: bool,
     policies: watch::Sender<Option<FolderPolicies>>,
 }
 
@@ -64,6 +66,7 @@ impl Folder {
         let mut folder = Self {
             path: path.to_owned(),
             saved_file,
+            has_lost_policies: read_error.is_some(),
             read_error,
             reader: FolderReader::open(path),
             removal_due: Some(Instant::now() + REMOVAL_DELAY),
@@ -75,6 +78,11 @@ impl Folder {
         folder.apply_content();
         folder.policies.send_replace(folder.objects().cloned());
         folder
+    }
+
+    /// Notes that the kernel has rules whose policies are lost.
+    pub(super) const fn on_unknown_rules(&mut self) {
+        self.has_lost_policies = true;
     }
 
     pub(super) fn subscribe(&self) -> watch::Receiver<Option<FolderPolicies>> {
@@ -193,14 +201,14 @@ impl Folder {
         }
     }
 
-    /// Returns why the node attaches no containers. `None` if it has policies, or if the folder is blank: an
+    /// Returns why the node attaches no containers. `None` if it has policies, or if the folder has always been blank: an
     /// operator may write the first policy later. [`super::PeerPolicies`] decides that case.
     pub fn hold_reason(&self) -> Option<String> {
         if self.in_force.is_some() {
             return None;
         }
         let cause = match self.reader.content() {
-            Ok(content) if content.is_blank() => return None,
+            Ok(content) if content.is_blank() && !self.has_lost_policies => return None,
             Ok(content) => content.shortfall(),
             Err(error) => first_of(&error.messages()),
         };

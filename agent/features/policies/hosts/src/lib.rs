@@ -170,13 +170,16 @@ impl<A: AddressAllocator, P: PortManager> HostPolicies<A, P> {
     /// the work that runs until the agent stops.
     pub fn start(
         self,
-        folder: Option<Folder>,
+        mut folder: Option<Folder>,
         mesh: &MeshPolicies,
     ) -> impl Future<Output = Result<()>> + use<A, P> {
         let mut sources =
             PolicySources { mesh: mesh.subscribe(), folder: folder.as_ref().map(Folder::subscribe) };
         self.publish_hash(sources.current().as_ref());
-        if let Some(folder) = &folder {
+        if let Some(folder) = &mut folder {
+            if self.engine.last_run().has_unknown_rules() {
+                folder.on_unknown_rules();
+            }
             folder.report(&sources.mesh, &self.holds, &self.notes);
         }
         self.run(folder, sources)
@@ -224,6 +227,9 @@ impl<A: AddressAllocator, P: PortManager> HostPolicies<A, P> {
     ) -> Result<()> {
         // Rules without this node's containers would isolate them all.
         self.identities.table().wait_for(|table| !table.is_starting).await?;
+        if policies.folder.is_some() && self.engine.last_run().has_unknown_rules() {
+            self.wait_for_policies(&mut policies).await?;
+        }
 
         let mut local = self.identities.local();
         let hold = PacketHold::default();
@@ -295,6 +301,19 @@ impl<A: AddressAllocator, P: PortManager> HostPolicies<A, P> {
                 changed = self.label_changes.changed() => changed?,
             }
         }
+    }
+
+    /// Returns when the node has policies. Until then, the kernel keeps the rules of the last run.
+    async fn wait_for_policies(&mut self, policies: &mut PolicySources) -> Result<()> {
+        while policies.current().is_none() {
+            tokio::select! {
+                Some(()) = self.requests.accept() => {
+                    self.requests.answer(&Err("the network policies are lost: `weave status` shows the fix"));
+                }
+                changed = policies.changed() => changed?,
+            }
+        }
+        Ok(())
     }
 
     /// Returns what the control plane knows. That is `last`, unless the control plane has announced a change since.

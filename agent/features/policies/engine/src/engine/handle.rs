@@ -19,6 +19,7 @@ use weave_proto::Ipv6Range;
 use weave_proto::local::cni::PodPort;
 use weave_proto::local::status::PolicyStatus;
 
+use super::startup::LastRun;
 use crate::containers::{ContainerNames, RemovedContainers};
 use crate::domains::clock;
 use crate::gate::AttachGate;
@@ -56,6 +57,7 @@ pub struct PolicyHandle {
     /// `None` if there is no task. Pods are then attached at once, and nothing is known about policies.
     engine: Option<EngineChannels>,
     gate: AttachGate,
+    last_run: LastRun,
 }
 
 #[derive(Debug, Clone)]
@@ -110,9 +112,15 @@ impl PolicyHandle {
         status: watch::Receiver<Option<PolicyStatus>>,
         resolutions: Arc<Mutex<Resolutions>>,
         awaits_policies: Arc<AtomicBool>,
+        last_run: LastRun,
     ) -> Self {
         let engine = EngineChannels { requests, status, resolutions, awaits_policies };
-        Self { engine: Some(engine), gate: AttachGate::default() }
+        Self { engine: Some(engine), gate: AttachGate::default(), last_run }
+    }
+
+    /// Returns what the engine has found at its start.
+    pub const fn last_run(&self) -> LastRun {
+        self.last_run
     }
 
     /// Returns when the kernel has the rules for a new pod.

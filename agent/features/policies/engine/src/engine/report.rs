@@ -49,7 +49,7 @@ impl PolicyEngine {
 
     /// Returns a warning once the policies have been missing for so long that a new pod would have given up.
     fn missing_policies_warning(&self, now: Instant) -> Option<String> {
-        if !self.expects_policies || !self.startup.lacks_policies_after(ATTACH_TIMEOUT, now) {
+        if !self.has_api_server || !self.startup.lacks_policies_after(ATTACH_TIMEOUT, now) {
             return None;
         }
         Some("no pod can start, because the API server has not listed the network policies yet".to_owned())

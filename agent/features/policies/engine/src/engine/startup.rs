@@ -25,12 +25,19 @@ enum Policies {
 }
 
 /// What the last run of the agent has left.
-#[derive(Clone, Copy)]
-pub(super) struct LastRun {
+#[derive(Debug, Clone, Copy, Default)]
+pub struct LastRun {
     /// The disk has policies.
-    pub(super) has_saved_policies: bool,
-    /// The kernel has the table of policies.
-    pub(super) has_rules: bool,
+    pub has_saved_policies: bool,
+    /// The kernel has the table of policies, which also separates networks.
+    pub has_rules: bool,
+}
+
+impl LastRun {
+    /// Returns whether the kernel has rules whose policies are lost.
+    pub const fn has_unknown_rules(self) -> bool {
+        self.has_rules && !self.has_saved_policies
+    }
 }
 
 /// What the engine has learned since its start.
