@@ -24,7 +24,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         self.route_loopback_to(port.host_interface).await?;
         let new_file = || Attachment::new(key.clone(), self.now(), AttachmentKind::DescriptionOnly);
         let attachment = self.read_attachment(key).await.unwrap_or_else(new_file);
-        self.store_host_ports(attachment, Some(host_ports.clone())).await
+        self.store_host_ports(attachment, host_ports.clone()).await
     }
 
     /// Lets the node's connections to 127.0.0.1 reach a pod's port. They are routed before they get another source address.
@@ -38,22 +38,22 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
 
     /// Removes the host ports of an attachment, if it has any. The caller holds its lock.
     pub(super) async fn unmap_ports(&self, key: &AttachmentKey) -> Result<(), CniError> {
-        match self.read_attachment(key).await {
-            Some(attachment) if attachment.host_ports.is_some() => {
-                let stored = self.store_host_ports(attachment, None).await;
-                self.release_ports(key).await;
-                stored
-            }
-            Some(_) | None => Ok(()),
+        let (files, owned_key) = (self.files.clone(), key.clone());
+        let had_ports = self.blocking(move || files.remove_host_ports(&owned_key)).await?;
+        if !had_ports {
+            return Ok(());
         }
+        let updated = self.update_host_ports().await;
+        self.release_ports(key).await;
+        updated
     }
 
     pub(super) async fn store_host_ports(
         &self,
         attachment: Attachment,
-        host_ports: Option<HostPorts>,
+        host_ports: HostPorts,
     ) -> Result<(), CniError> {
-        self.write_attachment(Attachment { host_ports, ..attachment }).await?;
+        self.write_attachment(Attachment { host_ports: Some(host_ports), ..attachment }).await?;
         self.update_host_ports().await
     }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use anyhow::{Context as _, Result, ensure};
 use serde_json::{Value, json};
 use weave_netns::containerd::IMAGE;
+use weave_netns::disk::Disk;
 use weave_netns::lab::OUTSIDE;
 use weave_netns::probe::{PORT, Probe, Server, ask_tcp, ask_udp};
 use weave_netns::{AgentOptions, Docker, Host, Lab, eventually, run_in_lab};
@@ -25,7 +26,11 @@ struct Scene {
 
 impl Scene {
     fn new(lab: &Lab) -> Result<Self> {
-        let (host, policies) = (lab.host("a")?, lab.scratch().join("policies"));
+        Self::on(lab, lab.host("a")?)
+    }
+
+    fn on(lab: &Lab, host: Arc<Host>) -> Result<Self> {
+        let policies = lab.scratch().join("policies");
         std::fs::create_dir(&policies)?;
         let flags = [Docker::agent_flag(&host), format!("--policy-dir={}", policies.display())];
         host.launch(&AgentOptions::founder(1, &[]).flag(&flags[0]).flag(&flags[1]))?;
@@ -178,6 +183,24 @@ fn published_ports_are_chosen_and_stay_reserved() {
         scene.listen(8080)?;
         ensure!(!host.ns()?.run("nft list tables")?.contains("weave_ports"));
         Ok(())
+    });
+}
+
+#[test]
+#[ignore = "needs Docker: make test-system"]
+fn container_is_removed_with_its_port_on_a_full_disk() {
+    run_in_lab(|lab| {
+        let host = lab.host("a")?;
+        let disk = Disk::mount(host.data_dir())?;
+        let scene = Scene::on(lab, host)?;
+        let server = scene.run("web", &format!("--network weave --publish 8080:{PORT}"))?;
+        ask_tcp(lab.underlay(), scene.at(8080))?;
+        drop(server);
+        disk.fill();
+        scene.docker.run("docker rm --force web")?;
+        let _successor = Server::start(&*scene.host.ns()?, "node", 8080)?;
+        ensure!(ask_tcp(lab.underlay(), scene.at(8080))?.server == "node");
+        disk.free()
     });
 }
 

@@ -95,9 +95,30 @@ impl AttachmentFiles {
     /// container survives a power failure.
     pub fn put(&self, attachment: &Attachment) -> Result<(), FileError> {
         self.write(attachment).map_err(|error| FileError::Write { key: attachment.key.clone(), error })?;
-        self.memory().attachments.insert(attachment.key.clone(), Arc::new(attachment.clone()));
-        self.changes.mark(&attachment.key);
+        self.remember(attachment.clone());
         Ok(())
+    }
+
+    /// Ends the host ports of an attachment. Returns whether it had any.
+    ///
+    /// This succeeds on a full disk, which the operator may be freeing by removing the container. The file then keeps
+    /// the ports until its removal, which follows and needs no space.
+    pub(crate) fn remove_host_ports(&self, key: &AttachmentKey) -> Result<bool, FileError> {
+        let Some(old) = self.get(key).filter(|old| old.host_ports.is_some()) else { return Ok(false) };
+        let attachment = Attachment { host_ports: None, ..old };
+        match self.write(&attachment) {
+            Err(error) if !matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => {
+                return Err(FileError::Write { key: key.clone(), error });
+            }
+            Ok(()) | Err(_) => self.remember(attachment),
+        }
+        Ok(true)
+    }
+
+    fn remember(&self, attachment: Attachment) {
+        let key = attachment.key.clone();
+        self.memory().attachments.insert(key.clone(), Arc::new(attachment));
+        self.changes.mark(&key);
     }
 
     fn write(&self, attachment: &Attachment) -> io::Result<()> {
@@ -173,8 +194,13 @@ impl AttachmentFiles {
             Ok(Contents { attachments, unreadable }) => {
                 self.notes.set(ProblemKind::UnreadAttachments, unread_warning(&unreadable));
                 memory.is_complete = unreadable.is_empty();
-                let earlier = std::mem::replace(&mut memory.attachments, attachments);
-                earlier.keys().chain(memory.attachments.keys()).for_each(|key| self.changes.mark(key));
+                // Only the agent writes the files, so none is newer than the memory.
+                for (key, attachment) in attachments {
+                    memory.attachments.entry(key).or_insert_with_key(|key| {
+                        self.changes.mark(key);
+                        attachment
+                    });
+                }
                 Ok(())
             }
             Err(error) => {

@@ -61,7 +61,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         };
 
         self.route_loopback_to(port.host_interface).await?;
-        self.store_host_ports(own.clone(), Some(host_ports)).await?;
+        self.store_host_ports(own.clone(), host_ports).await?;
         reservations.insert(endpoint.key.clone(), reservation);
         Ok(Ok(()))
     }
