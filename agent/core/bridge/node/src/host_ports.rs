@@ -26,8 +26,7 @@ use crate::net::{FirewallWatch, own};
 
 /// The device that kube-proxy creates in IPVS mode.
 const IPVS_DEVICE: &str = "kube-ipvs0";
-/// How often the table is compared without a notification. That repeats a failed change, and finds new
-/// addresses of a node with IPVS.
+/// How often a failed change is repeated, and a node with IPVS is checked for new addresses.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// The least time between two repairs, so that a program that keeps deleting the table costs little.
 const REPAIR_DELAY: Duration = Duration::from_millis(200);
@@ -82,19 +81,30 @@ impl HostPortTable {
         loop {
             self.repair().await;
             sleep(REPAIR_DELAY).await;
-            let polls = watch.is_none() || self.needs_polling().await;
+            let is_watched = watch.is_some();
             tokio::select! {
                 Some(()) = async { watch.as_mut()?.changed().await; Some(()) } => {}
-                () = sleep(CHECK_INTERVAL), if polls => {}
-                () = self.0.changed.notified(), if !polls => {}
+                () = self.wait_until_outdated() => {}
+                () = sleep(CHECK_INTERVAL), if !is_watched => {}
             }
         }
     }
 
-    /// Returns whether a pod has a host port, or the last change has failed.
-    async fn needs_polling(&self) -> bool {
-        let has_ports = self.0.pods.lock().await.as_ref().is_some_and(|pods| !pods.is_empty());
-        has_ports || self.0.has_failed.load(Ordering::Relaxed)
+    /// Returns when the table may be wrong, although no other program has changed it. Comparing it takes time for
+    /// each port, so a node without IPVS does that only after a failure.
+    async fn wait_until_outdated(&self) {
+        let had_ipvs = own::has_device(IPVS_DEVICE);
+        loop {
+            let has_ports = self.0.pods.lock().await.as_ref().is_some_and(|pods| !pods.is_empty());
+            if !has_ports && !self.0.has_failed.load(Ordering::Relaxed) {
+                self.0.changed.notified().await;
+                continue;
+            }
+            sleep(CHECK_INTERVAL).await;
+            if had_ipvs || own::has_device(IPVS_DEVICE) || self.0.has_failed.load(Ordering::Relaxed) {
+                return;
+            }
+        }
     }
 
     async fn repair(&self) {
