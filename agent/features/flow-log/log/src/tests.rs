@@ -353,6 +353,15 @@ fn report_names_what_it_lacks() {
 }
 
 #[test]
+fn totals_have_the_namespace_of_an_identified_container() {
+    let identity = workload("shop", "web").workload().cloned().map(Box::new);
+    let ends = [identity, None].map(|workload| End::Container { name: "web".to_owned(), workload }.into());
+    let mut totals = NamespaceTotals::default();
+    totals.add(&tcp(&ends[0], &ends[1], 80), 1);
+    assert_eq!((&*totals.list()[0].source, &*totals.list()[0].destination), ("shop", "(container)"));
+}
+
+#[test]
 fn totals_of_many_namespaces_are_bounded_and_complete() {
     let mut totals = NamespaceTotals::default();
     (0..1000)

@@ -46,7 +46,7 @@ impl NamespaceTotals {
 fn label(end: &End) -> &str {
     match end {
         End::Workload(workload) => &workload.namespace,
-        End::Container { .. } => "(container)",
+        End::Container { .. } => end.namespace().unwrap_or("(container)"),
         End::Node { .. } => "(node)",
         End::Outside { .. } | End::Hosts { .. } => "(outside)",
         End::Unnamed { .. } | End::Many => "(unknown)",
