@@ -13,6 +13,7 @@ use crate::ipv6::to_ipv4;
 use crate::networks::Membership;
 use crate::peer::directory::Listing;
 use crate::peer::labels::{ContainerLabels, LabelledContainer, NodeLabels};
+use crate::text::one_line;
 use crate::{Ipv6Range, PeerName};
 
 /// The namespace of a container that names none.
@@ -70,7 +71,7 @@ impl LabelledContainer {
     /// Returns the name of the container's workload: see [`ContainerIdentity::workload`].
     pub fn workload_name(&self) -> String {
         match Workload::from(&self.labels) {
-            Workload::Compose { service } => service.to_owned(),
+            Workload::Compose { service } => one_line(service),
             Workload::Nomad { job, group } => nomad_workload(job, group),
             Workload::Container => self.name.clone(),
         }

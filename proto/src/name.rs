@@ -169,7 +169,7 @@ impl Nickname {
     /// Returns the nickname for `text`. Control characters become `?`, long text is cut, and empty text
     /// becomes `unnamed`.
     pub fn lossy(text: &str) -> Self {
-        let mut clean = text.replace(char::is_control, "?");
+        let mut clean = crate::text::one_line(text);
         clean.truncate(clean.floor_char_boundary(Self::MAX_LEN));
         Self(if clean.is_empty() { "unnamed".to_owned() } else { clean })
     }

@@ -1,4 +1,4 @@
-//! Shortens the lists in messages for the operator.
+//! Prepares lists and names for messages to the operator.
 
 use std::fmt::Display;
 
@@ -18,6 +18,11 @@ pub fn abridged_with(separator: &str, items: impl IntoIterator<Item: Display>, m
         shown.push(format!("{others} more"));
     }
     shown.join(separator)
+}
+
+/// Replaces line breaks and other control characters in a name that a user has chosen.
+pub fn one_line(name: &str) -> String {
+    name.replace(char::is_control, "?")
 }
 
 #[cfg(test)]

@@ -99,3 +99,11 @@ fn listing_has_the_real_networks_even_without_an_identity() {
     assert_eq!((listed.unlabelled_address(), &listed.labels), (Some([10, 32, 0, 1].into()), &expected));
     assert!(NodeLabels { containers: vec![listed], ..NodeLabels::default() }.is_valid());
 }
+
+#[test]
+fn names_from_users_stay_on_one_line() {
+    let identity = container(1, "a\nb", &[("com.docker.compose.service", "web\nFORGED")]).identity.unwrap();
+    assert_eq!((identity.workload_name().as_str(), identity.name.as_str()), ("web?FORGED", "a-b"));
+    let separated = weave_policy::Separated::Internal(["net\nFORGED".to_owned()].into());
+    assert!(separated.to_string().ends_with("net?FORGED"));
+}

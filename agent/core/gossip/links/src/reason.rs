@@ -193,7 +193,7 @@ pub(super) fn is_certificate_alert(alert: AlertDescription) -> bool {
 
 /// Replaces control characters in a text from the network, so that a log or a terminal can show it.
 pub(super) fn printable(text: &str) -> String {
-    text.chars().map(|letter| if letter.is_control() { '?' } else { letter }).collect()
+    weave_proto::text::one_line(text)
 }
 
 /// Describes a refusal without a text.

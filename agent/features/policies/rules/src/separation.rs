@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 
 use weave_proto::networks::Membership;
+use weave_proto::text::one_line;
 
 use crate::model::{ClusterState, Direction, Endpoint, Separation};
 
@@ -52,7 +53,8 @@ impl Separated {
 
 impl fmt::Display for Separated {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let list = |names: &BTreeSet<String>| Vec::from_iter(names.iter().map(String::as_str)).join(" and ");
+        let list =
+            |names: &BTreeSet<String>| Vec::from_iter(names.iter().map(|name| one_line(name))).join(" and ");
         match self {
             Self::OtherNetworks { source, destination } => write!(
                 f,
