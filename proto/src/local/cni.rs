@@ -135,6 +135,9 @@ pub struct ContainerDescription {
     /// The keys of those labels that the container's image has too, with the same value.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub of_image: BTreeSet<String>,
+    /// Whether `of_image` is unknown, because the runtime has lost the image.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_unknown_image: bool,
 }
 
 /// Attaches a pod.

@@ -134,6 +134,7 @@ impl<'a> Attachments<'a> {
                 name: names.first().cloned(),
                 labels: labels.clone(),
                 of_image: labels_of_image.clone(),
+                has_unknown_image: false,
             };
             let describe = Describe { key: key_of(interface), description };
             perform(self.run_dir, Call::Describe(describe), &[])?;

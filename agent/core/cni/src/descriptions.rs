@@ -168,6 +168,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             name: add.names.first().cloned(),
             labels: add.labels.clone(),
             of_image: add.labels_of_image.clone(),
+            has_unknown_image: false,
         }))
     }
 

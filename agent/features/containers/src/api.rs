@@ -13,7 +13,6 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 use weave_dns::Health;
-use weave_proto::local::cni::ContainerDescription;
 use weave_proto::peer::labels::{ContainerLabels, NAMESPACE_LABEL};
 
 use super::rules::named_namespace;
@@ -183,40 +182,18 @@ impl ContainerDetails {
         Some(self.name.as_ref()?.trim_start_matches('/'))
     }
 
-    pub(super) fn description(&self, image: &ImageDetails) -> ContainerDescription {
-        image.describe(self.plain_name(), &self.config.labels)
-    }
-
     /// Returns the servers of `--dns`.
     pub(super) fn dns_servers(&self) -> &[String] {
         self.host_config.as_ref().map_or(&[], |config| config.dns.as_slice())
     }
 }
 
-/// The response to `/images/ID/json`. The default stands for an image whose labels do not matter.
+/// The response to `/images/ID/json`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub(super) struct ImageDetails {
     #[serde(deserialize_with = "lenient")]
-    config: ContainerConfig,
-}
-
-impl ImageDetails {
-    /// Returns the path for the image with this ID. `None` if it has no say in the container's namespace.
-    pub(super) fn path(id: &str, container_labels: &ContainerLabels) -> Option<String> {
-        let is_needed = !id.is_empty() && named_namespace(container_labels).is_some();
-        is_needed.then(|| format!("images/{id}/json"))
-    }
-
-    /// Describes a container of this image. The runtimes report the labels of both as one map.
-    pub(super) fn describe(&self, name: Option<&str>, labels: &ContainerLabels) -> ContainerDescription {
-        let inherited = labels.iter().filter(|&(key, value)| self.config.labels.get(key) == Some(value));
-        ContainerDescription {
-            name: name.map(str::to_owned),
-            labels: labels.clone(),
-            of_image: inherited.map(|(key, _)| key.clone()).collect(),
-        }
-    }
+    pub(super) config: ContainerConfig,
 }
 
 #[derive(Debug, Default, Deserialize)]

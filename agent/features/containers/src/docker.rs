@@ -36,13 +36,14 @@ use weave_reporting::notes::{Notes, ProblemKind};
 
 use self::containers::{health_reports, names};
 use self::endpoint_names::{EndpointNames, Naming};
-use self::engine::{Events, inspect, inspect_image, list_containers, open_events};
+use self::engine::{Events, describe, inspect, list_containers, open_events};
 pub use self::networks::{DockerNetworks, NetworkOptions};
 use self::observed::ObservedContainers;
 use self::stopping::StoppingContainers;
 pub use super::api::ListedContainer;
 use super::api::{Event, EventAction};
 use super::compose;
+use super::images::{Images, Reported};
 use super::published_ports;
 use super::registry::Identities;
 
@@ -92,6 +93,7 @@ pub struct DockerWatch<A, P> {
     pub cni: Arc<Cni<A, P>>,
     pub identities: Identities,
     pub networks: DockerNetworks,
+    pub images: Images,
     pub dns_services: Option<ServiceRegistry>,
     /// `None` if the agent must not ask Docker.
     pub socket: Option<PathBuf>,
@@ -258,7 +260,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         all_named?;
 
         self.report_shared_networks(list);
-        observed.update(engine, list, &self.identities, self.dns_services.is_some()).await;
+        observed.update(engine, list, self).await;
         Ok(known.naming())
     }
 
@@ -291,7 +293,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             // The container has been removed since Docker has listed it.
             return Ok(());
         };
-        let image = inspect_image(engine, &container.image, &container.config.labels).await?;
+        let description = describe(engine, &self.images, Reported::from(&container)).await?;
         for (endpoint_id, endpoint) in container.network_settings.by_id() {
             if !known.contains(endpoint_id) {
                 continue;
@@ -301,7 +303,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             let names = names(&container, endpoint);
             // The labels come first, because network policies isolate the container until then. The DNS names
             // do not depend on them, so they are set even after an error.
-            let described = self.cni.describe_endpoint(endpoint_id, container.description(&image)).await;
+            let described = self.cni.describe_endpoint(endpoint_id, description.clone()).await;
             let named = self.cni.name_endpoint(endpoint_id, id, &addresses, &names).await;
             described.and(named)?;
         }
@@ -373,6 +375,7 @@ async fn subscribe(engine: &Path) -> Option<Subscription> {
 pub async fn describe_leaving<A: AddressAllocator, P: PortManager>(
     cni: &Cni<A, P>,
     engine: &Path,
+    images: &Images,
     endpoint_id: &str,
 ) -> Result<()> {
     if !EndpointNames::read(cni).await?.is_unnamed(endpoint_id) {
@@ -383,7 +386,8 @@ pub async fn describe_leaving<A: AddressAllocator, P: PortManager>(
         .into_iter()
         .find(|listed| listed.network_settings.endpoint_ids().any(|id| id == endpoint_id))
         .context("Docker does not list it")?;
-    let image = timeout(LEAVE_TIMEOUT, inspect_image(engine, &listed.image_id, &listed.labels)).await??;
-    let description = image.describe(listed.own_names().next(), &listed.labels);
+    let container =
+        Reported { name: listed.own_names().next(), image_id: &listed.image_id, labels: &listed.labels };
+    let description = timeout(LEAVE_TIMEOUT, describe(engine, images, container)).await??;
     Ok(cni.describe_endpoint(endpoint_id, description).await?)
 }

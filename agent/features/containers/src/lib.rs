@@ -18,6 +18,7 @@ mod compose;
 pub mod detached;
 mod differences;
 pub mod docker;
+mod images;
 mod local_answers;
 pub mod podman;
 mod published_ports;
@@ -32,6 +33,7 @@ mod tests;
 mod tracker;
 mod updates;
 
+pub use images::Images;
 pub use registry::{Identities, OwnPods};
 pub use registry::{LocalContainers, UnattachedContainer};
 pub use rules::{LocalContainer, to_pod};

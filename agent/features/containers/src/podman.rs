@@ -33,8 +33,9 @@ use weave_proto::ports::DNS_ADDRESS;
 use weave_reporting::notes::{Notes, ProblemKind};
 
 use self::sharers::{SharerCache, adopt_namespace};
-use super::api::{ContainerDetails, Event, ImageDetails, ListedContainer, filters_parameter, parse_object};
+use super::api::{ContainerDetails, Event, ListedContainer, filters_parameter, parse_object};
 use super::differences::{self, ContainerNetworks};
+use super::images::Images;
 use super::registry::Identities;
 use super::rules::LocalContainer;
 
@@ -63,6 +64,7 @@ struct ConnectedContainer {
 pub struct PodmanWatch<A, P> {
     pub cni: Arc<Cni<A, P>>,
     pub identities: Identities,
+    pub images: Images,
     /// `None` if DNS is off.
     pub dns_services: Option<ServiceRegistry>,
     /// `None` if the agent must not ask podman.
@@ -309,11 +311,7 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
     }
 
     async fn description(&self, details: &ContainerDetails) -> Result<ContainerDescription> {
-        let image = match ImageDetails::path(&details.image, &details.config.labels) {
-            Some(path) => parse_object(self.get(&path).await?).context("cannot inspect an image")?,
-            None => None,
-        };
-        Ok(details.description(&image.unwrap_or_default()))
+        self.images.describe(details.into(), self.get(&format!("images/{}/json", details.image))).await
     }
 
     /// Returns the description of an infra container, with the name of its pod and the namespace of a member.

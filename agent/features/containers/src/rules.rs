@@ -37,6 +37,8 @@ pub enum Unidentified {
         "its image has the label that names its namespace, which an image must not choose (remove it from the image)"
     )]
     NamespaceOfImage,
+    #[error("its image is gone, and may have chosen its namespace (create the container again)")]
+    UnknownImage,
     #[error(
         "it has more than {MAX_LABELS} labels and networks, or more than {MAX_LABEL_BYTES} bytes in them"
     )]
@@ -140,8 +142,10 @@ fn identify(container: &AttachedContainer) -> Result<LabelledContainer, Unidenti
 pub(super) fn without_namespace_of_image(
     description: &ContainerDescription,
 ) -> Result<ContainerLabels, Unidentified> {
-    let ContainerDescription { labels, of_image, .. } = description;
-    let is_of_compose = |key: &str| key.starts_with(COMPOSE_PREFIX) || key.starts_with(PODMAN_COMPOSE_PREFIX);
+    let ContainerDescription { labels, of_image, has_unknown_image, .. } = description;
+    if *has_unknown_image {
+        return Err(Unidentified::UnknownImage);
+    }
     // Compose overwrites the project of an image, and gives each container labels that its image cannot have.
     let is_started_by_compose = labels.keys().any(|key| is_of_compose(key) && !of_image.contains(key));
     let mut own = labels.clone();
@@ -155,6 +159,15 @@ pub(super) fn without_namespace_of_image(
         return Err(Unidentified::NamespaceOfImage);
     }
     Ok(own)
+}
+
+/// Returns whether [`without_namespace_of_image`] must know if an image has this label.
+pub(super) fn concerns_namespace(key: &str) -> bool {
+    is_of_compose(key) || [NAMESPACE_LABEL, NOMAD_NAMESPACE].contains(&key)
+}
+
+fn is_of_compose(key: &str) -> bool {
+    key.starts_with(COMPOSE_PREFIX) || key.starts_with(PODMAN_COMPOSE_PREFIX)
 }
 
 /// Returns the namespace and the name that a runtime has passed as those of a pod.

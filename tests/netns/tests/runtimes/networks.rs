@@ -398,6 +398,12 @@ fn committed_image_does_not_move_a_container_into_its_project() {
             !a.weave(&["status", "policy"])?.contains("shop/unclear"),
             "the image has chosen the namespace"
         );
-        Ok(())
+
+        docker.run("docker stop copy unclear")?;
+        wait_warning(a, "its image has the label that names its namespace", false)?;
+        docker.run("docker rmi --force snapshot")?;
+        docker.run("docker start copy unclear")?;
+        wait_output(a, "status policy", &["sandbox/copy"])?;
+        wait_warning(a, "its image has the label that names its namespace", true)
     });
 }

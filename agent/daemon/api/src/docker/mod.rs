@@ -33,6 +33,7 @@ use tokio::net::UnixListener;
 use tokio::sync::{Mutex, Notify};
 use weave_cni_server::endpoints::EndpointInterface;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
+use weave_containers::Images;
 use weave_containers::docker::{DockerNetworks, NetworkOptions, describe_leaving};
 use weave_proto::Cidr;
 use weave_settings::DOCKER_SOCKET;
@@ -45,10 +46,17 @@ use self::response::{EndpointInfo, InterfaceName, Joined, Response};
 /// Limits a request. Docker lists each published port with about 110 bytes, so this suffices for all ports of TCP and UDP.
 const MAX_REQUEST_BYTES: usize = 16 << 20;
 
+/// What the agent keeps about Docker's objects.
+pub struct DockerObjects {
+    pub networks: DockerNetworks,
+    pub images: Images,
+}
+
 /// Serves Docker's calls to both drivers.
 pub struct DockerPlugin<A, P> {
     cni: Arc<Cni<A, P>>,
     networks: DockerNetworks,
+    images: Images,
     /// Notified when a container has joined, so that its names are looked up.
     join_events: Arc<Notify>,
     /// The socket of Docker's API. `None` if the agent must not ask it.
@@ -62,7 +70,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
     /// Opens the socket, for root only. Returns a task that serves it.
     pub fn bind(
         cni: Arc<Cni<A, P>>,
-        networks: DockerNetworks,
+        DockerObjects { networks, images }: DockerObjects,
         run_dir: &Path,
         join_events: Arc<Notify>,
         docker_api: Option<PathBuf>,
@@ -74,6 +82,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
         let plugin = Arc::new(Self {
             cni,
             networks,
+            images,
             join_events,
             docker_api,
             requester: Default::default(),
@@ -227,7 +236,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
         if !has_joined {
             return;
         }
-        if let Err(error) = describe_leaving(&self.cni, docker_api, id).await {
+        if let Err(error) = describe_leaving(&self.cni, docker_api, &self.images, id).await {
             // If the container has flows, the flow log reports that they lack labels.
             tracing::debug!(id, %error, "cannot describe a container that leaves");
         }

@@ -5,11 +5,13 @@ use std::time::Instant;
 
 use anyhow::{Context as _, Result};
 use tokio::sync::{Notify, watch};
-use weave_api::docker::DockerPlugin;
+use weave_api::docker::{DockerObjects, DockerPlugin};
 use weave_cni_server::Cni;
 use weave_containers::docker::{DockerNetworks, DockerWatch};
 use weave_containers::podman::PodmanWatch;
-use weave_containers::{Identities, IdentityTracker, UpdateRequests, abandoned, detached, keep_listings};
+use weave_containers::{
+    Identities, IdentityTracker, Images, UpdateRequests, abandoned, detached, keep_listings,
+};
 use weave_control_plane::ControlPlane;
 use weave_controllers::attachment::adapters::{AllocatorAdapter, NodeAdapter};
 use weave_dns::{NameRegistry, ServiceRegistry};
@@ -104,9 +106,10 @@ impl Wiring {
         let run_dir = &settings.paths.run_dir;
         let joined = Arc::new(Notify::new());
         let networks = DockerNetworks::load(&settings.paths.data_dir, &self.notes);
+        let images = Images::load(&settings.paths.data_dir, &self.notes);
         let plugin = DockerPlugin::bind(
             Arc::clone(cni),
-            networks.clone(),
+            DockerObjects { networks: networks.clone(), images: images.clone() },
             run_dir,
             Arc::clone(&joined),
             settings.dns.docker_api.0.clone(),
@@ -116,6 +119,7 @@ impl Wiring {
 
         let docker = DockerWatch {
             networks,
+            images: images.clone(),
             cni: Arc::clone(cni),
             identities: self.identities.clone(),
             dns_services: dns_services.clone(),
@@ -130,6 +134,7 @@ impl Wiring {
         let podman = PodmanWatch {
             cni: Arc::clone(cni),
             identities: self.identities.clone(),
+            images,
             dns_services,
             socket: settings.policies.podman_api.0.clone(),
             directory: self.directory.clone(),

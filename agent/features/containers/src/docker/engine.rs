@@ -9,11 +9,10 @@ use tokio::io::{AsyncBufReadExt, Lines};
 use tokio::net::UnixStream;
 use tokio::time::timeout;
 use weave_http_client::{API_TIMEOUT, BodyReader, get_json};
-use weave_proto::peer::labels::ContainerLabels;
+use weave_proto::local::cni::ContainerDescription;
 
-use crate::api::{
-    ContainerDetails, ImageDetails, ListedContainer, filters_parameter, parse_list, parse_object,
-};
+use crate::api::{ContainerDetails, ListedContainer, filters_parameter, parse_list, parse_object};
+use crate::images::{Images, Reported};
 
 /// The events that can change a container's name, its health or its networks.
 const EVENT_ACTIONS: [&str; 6] = ["start", "rename", "kill", "die", "disconnect", "health_status"];
@@ -37,12 +36,14 @@ pub(super) async fn inspect(engine: &Path, id: &str) -> Result<Option<ContainerD
     parse_object(response).with_context(failed)
 }
 
-/// Returns the details of a container's image, if they matter for a container with these labels.
-pub(super) async fn inspect_image(engine: &Path, id: &str, labels: &ContainerLabels) -> Result<ImageDetails> {
-    let Some(path) = ImageDetails::path(id, labels) else { return Ok(ImageDetails::default()) };
-    let failed = || format!("cannot inspect image {id}");
-    let response = get_json(engine, &format!("/{path}")).await.with_context(failed)?;
-    Ok(parse_object(response).with_context(failed)?.unwrap_or_default())
+/// Describes a container, and asks for its image if that matters.
+pub(super) async fn describe(
+    engine: &Path,
+    images: &Images,
+    container: Reported<'_>,
+) -> Result<ContainerDescription> {
+    let path = format!("/images/{}/json", container.image_id);
+    images.describe(container, async { Ok(get_json(engine, &path).await?) }).await
 }
 
 /// Returns the running containers. A missing or unreadable list is an error.

@@ -6,11 +6,13 @@ use std::path::Path;
 
 use weave_proto::identity::IdentityTable;
 
-use super::engine::inspect;
+use super::DockerWatch;
+use super::engine::{describe, inspect};
 use super::missing_dns::{DefaultServers, MissingDns};
 use crate::api::{ContainerDetails, ListedContainer};
 use crate::compose;
 use crate::differences::{self, ContainerNetworks};
+use crate::images::Reported;
 use crate::local_answers::{self, ResolverClient, ResolverOptions};
 use crate::registry::{Identities, UnattachedContainer};
 use crate::rules::named_namespace;
@@ -30,14 +32,13 @@ pub(super) struct ObservedContainers {
 
 impl ObservedContainers {
     /// Notes the networks of the listed containers, and asks once for the details of those that need them.
-    /// `has_dns` is true if the agent runs a DNS server.
-    pub(super) async fn update(
+    pub(super) async fn update<A, P>(
         &mut self,
         engine: &Path,
         list: &[ListedContainer],
-        identities: &Identities,
-        has_dns: bool,
+        watch: &DockerWatch<A, P>,
     ) {
+        let DockerWatch { identities, images, dns_services, .. } = watch;
         let mut earlier = std::mem::take(self);
         let mut unattached = BTreeMap::new();
         for listed in list {
@@ -64,6 +65,10 @@ impl ObservedContainers {
                     known
                 } else {
                     let details = details_or_empty(engine, id).await;
+                    // A container may have been described before this node has remembered its image.
+                    if let Err(error) = describe(engine, images, Reported::from(&details)).await {
+                        tracing::debug!(error = format!("{error:#}"), "cannot remember an image");
+                    }
                     (ResolverOptions::new(&details), DefaultServers::read(&details))
                 };
                 self.options.insert(id.to_owned(), (options.clone(), servers));
@@ -71,7 +76,7 @@ impl ObservedContainers {
                     let endpoint_ids = listed.network_settings.endpoint_ids();
                     self.without_dns.extend(endpoint_ids.map(|id| (id.to_owned(), servers)));
                 }
-                if has_dns {
+                if dns_services.is_some() {
                     self.clients.push(ResolverClient {
                         address,
                         networks: networks.of_weave.clone(),

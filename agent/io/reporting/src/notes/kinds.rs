@@ -173,6 +173,8 @@ kinds! {
         UnknownNetworks: Warning,
         /// The names of Docker's networks cannot be saved.
         UnsavedNetworks: Warning,
+        /// The labels of images cannot be saved.
+        UnsavedImages: Warning,
         /// A container of Docker uses the network of a container in another namespace.
         DockerSharedNetwork: Warning,
         /// A container of podman uses the network of a container or pod in another namespace.

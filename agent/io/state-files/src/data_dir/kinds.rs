@@ -78,6 +78,7 @@ files! {
         damaged_name: Some("docker-networks.damaged"),
         loss: "the networks have lost their options, so create them again",
         unsaved: Some(ProblemKind::UnsavedNetworks);
+    IMAGES: "images.json", "the labels of images", unsaved: Some(ProblemKind::UnsavedImages);
     POLICY_REFERENCES: "policy-references.json", "what the policies refer to", unsaved: Some(ProblemKind::UnsavedReferences);
     FLOW_LOG: "flow-log/flows", "the flow log",
         header: "weave flow log, format 1\n",
