@@ -5,6 +5,7 @@
 //! as are those of an agent that lacks [`Features::NETWORKS`](crate::peer::Features::NETWORKS).
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +25,8 @@ pub const MEMBER: &str = "true";
 const OTHER_ADDRESS: &str = "other-address";
 /// Precedes the ID that stands for the name of a network until its runtime reports that.
 const UNNAMED_PREFIX: &str = "id:";
+/// Precedes the address in the ID of a [lost](Network::lost) network.
+const LOST_PREFIX: &str = "lost-";
 
 /// A network of Docker or podman.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,6 +48,16 @@ impl Network {
     /// Returns a network of which only the ID is known. No other node has that ID.
     pub fn unnamed(id: &str, is_internal: bool) -> Self {
         Self { name: format!("{UNNAMED_PREFIX}{id}"), is_internal }
+    }
+
+    /// Returns the network of a container whose real one is unknown. It is internal, and has no other member.
+    pub fn lost(address: IpAddr) -> Self {
+        Self::unnamed(&format!("{LOST_PREFIX}{address}"), true)
+    }
+
+    /// Returns whether this is from [`Self::lost`].
+    pub fn is_lost(&self) -> bool {
+        self.name.strip_prefix(UNNAMED_PREFIX).is_some_and(|id| id.starts_with(LOST_PREFIX))
     }
 
     /// Returns whether only its ID is known.

@@ -33,6 +33,8 @@ pub struct Attachment {
     pub(crate) host_ports: Option<HostPorts>,
     /// The network of Docker or podman. `None` for other runtimes, and in the files of releases before 0.7.0.
     pub(crate) member_of: Option<Network>,
+    /// Whether this replaces a lost file. The runtime reports names, labels and networks again, but no host ports.
+    pub(crate) is_replacement: bool,
 }
 
 /// Why an attachment needs a file.
@@ -73,7 +75,7 @@ pub(crate) struct JoinedEndpoint {
 
 impl Attachment {
     pub(crate) const fn new(key: AttachmentKey, begun: BootTime, kind: AttachmentKind) -> Self {
-        Self { key, begun, kind, description: None, host_ports: None, member_of: None }
+        Self { key, begun, kind, description: None, host_ports: None, member_of: None, is_replacement: false }
     }
 
     /// Returns the port of a pod whose address another IPAM plugin assigned.
@@ -169,6 +171,8 @@ struct StoredAttachment {
     host_ports: Option<HostPorts>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     member_of: Option<Network>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    is_replacement: bool,
 }
 
 /// Stores `None` as `""`, because released versions require a string.
@@ -200,6 +204,7 @@ impl From<StoredAttachment> for Attachment {
             joined,
             host_ports,
             member_of,
+            is_replacement,
         } = stored;
         // Only an external pod has its port in the file. A description has no network and has joined nothing.
         // The two other kinds differ by their keys.
@@ -209,7 +214,7 @@ impl From<StoredAttachment> for Attachment {
             None if is_endpoint(&key) => AttachmentKind::Endpoint(Endpoint { has_ipv6, joined }),
             None => AttachmentKind::AddressOnly { network },
         };
-        Self { key, begun, kind, description, host_ports, member_of }
+        Self { key, begun, kind, description, host_ports, member_of, is_replacement }
     }
 }
 
@@ -225,6 +230,7 @@ impl From<Attachment> for StoredAttachment {
             description: attachment.description,
             host_ports: attachment.host_ports,
             member_of: attachment.member_of,
+            is_replacement: attachment.is_replacement,
         }
     }
 }

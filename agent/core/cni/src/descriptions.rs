@@ -29,6 +29,10 @@ pub struct AttachedContainer {
     pub has_lost_interface: bool,
     /// The container's networks, first that of this interface. Empty if they are unknown.
     pub networks: Vec<Network>,
+    /// True if no file has the networks, so that the runtime must be asked for them.
+    pub has_assumed_networks: bool,
+    /// True if Docker or podman has attached it, and its file was lost or damaged since.
+    pub has_lost_file: bool,
 }
 
 /// What has attached a container.
@@ -56,7 +60,20 @@ impl AttachedContainer {
             };
             let description = file.as_ref().and_then(|file| file.description.clone());
             let has_lost_interface = files.has_lost_interface(&key);
-            containers.push(Self { key, port, description, has_lost_interface, networks: Vec::new() });
+            let networks = Vec::new();
+            let mut container = Self {
+                key,
+                port,
+                description,
+                has_lost_interface,
+                networks,
+                has_assumed_networks: false,
+                has_lost_file: false,
+            };
+            // A recovered pod of another runtime looks like a container of podman, but may never have had a file.
+            let needs_file = container.runtime() != Runtime::Other && !container.is_recovered();
+            container.has_lost_file = needs_file && file.as_ref().is_none_or(|file| file.is_replacement);
+            containers.push(container);
             their_files.extend(file);
         }
         add_networks(&mut containers, their_files.iter());
@@ -137,11 +154,20 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         if self.stored_port(key).await?.is_none() {
             return Err(CniError::new(ErrorCode::UnknownContainer, format!("{key} is not attached")));
         }
-        self.store_description(key, description).await?;
+        let attachment = self.file_or_replacement(key).await;
+        self.write_attachment(Attachment { description: Some(description), ..attachment }).await?;
         self.ports
             .update_containers()
             .await
             .map_err(|reason| CniError::new(ErrorCode::Internal, reason.to_string()))
+    }
+
+    /// Returns the file of an attached container, or else a replacement for it.
+    pub(super) async fn file_or_replacement(&self, key: &AttachmentKey) -> Attachment {
+        self.read_attachment(key).await.unwrap_or_else(|| Attachment {
+            is_replacement: true,
+            ..Attachment::new(key.clone(), self.now(), AttachmentKind::DescriptionOnly)
+        })
     }
 
     /// Returns the description that an ADD must store. `None` if there is nothing to store.

@@ -25,19 +25,22 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         if self.stored_port(key).await?.is_none() {
             return Ok(());
         }
-        self.store_network(key, network).await?;
+        self.write_network(self.file_or_replacement(key).await, network).await?;
         let updated = self.ports.update_containers().await;
         updated.map_err(|reason| CniError::new(ErrorCode::Internal, reason.to_string()))
     }
 
     /// Writes a network to the attachment's file. The caller holds the attachment's lock.
     pub(super) async fn store_network(&self, key: &AttachmentKey, network: Network) -> Result<(), CniError> {
+        let only_description = || Attachment::new(key.clone(), self.now(), AttachmentKind::DescriptionOnly);
+        self.write_network(self.read_attachment(key).await.unwrap_or_else(only_description), network).await
+    }
+
+    async fn write_network(&self, attachment: Attachment, network: Network) -> Result<(), CniError> {
         if !(1..=MAX_NETWORK_LEN).contains(&network.name.len()) {
             let message = format!("the name of a network must have 1 to {MAX_NETWORK_LEN} bytes");
             return Err(CniError::new(ErrorCode::UnsupportedField, message));
         }
-        let only_description = || Attachment::new(key.clone(), self.now(), AttachmentKind::DescriptionOnly);
-        let attachment = self.read_attachment(key).await.unwrap_or_else(only_description);
         Ok(self.write_attachment(Attachment { member_of: Some(network), ..attachment }).await?)
     }
 }

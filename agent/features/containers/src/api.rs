@@ -341,6 +341,8 @@ pub(super) struct PodmanNetwork {
     #[serde(deserialize_with = "lenient")]
     pub(super) dns_enabled: bool,
     #[serde(deserialize_with = "lenient")]
+    pub(super) internal: bool,
+    #[serde(deserialize_with = "lenient")]
     ipam_options: BTreeMap<String, String>,
 }
 

@@ -28,12 +28,15 @@ use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_dns::ServiceRegistry;
 use weave_os::tick::sleep;
 use weave_proto::local::cni::{AttachmentKey, ContainerDescription, ErrorCode};
+use weave_proto::networks::Network;
 use weave_proto::peer::directory::Directory;
 use weave_proto::ports::DNS_ADDRESS;
 use weave_reporting::notes::{Notes, ProblemKind};
 
 use self::sharers::{SharerCache, adopt_namespace};
-use super::api::{ContainerDetails, Event, ListedContainer, filters_parameter, parse_object};
+use super::api::{
+    ContainerDetails, Event, ListedContainer, NetworkDriver, PodmanNetwork, filters_parameter, parse_object,
+};
 use super::differences::{self, ContainerNetworks};
 use super::images::Images;
 use super::registry::Identities;
@@ -197,12 +200,12 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         }
     }
 
-    /// Describes all containers without a description, and updates the warnings about their option `--dns`.
+    /// Describes all containers without a description or networks, and updates the warnings about their option `--dns`.
     /// Returns the first error.
     async fn describe_waiting(&self, dns_warnings: &mut BTreeMap<AttachmentKey, String>) -> Result<()> {
         let mut waiting = self.containers();
         dns_warnings.retain(|key, _| waiting.iter().any(|container| container.attached.key == *key));
-        waiting.retain(|container| container.attached.description.is_none());
+        waiting.retain(|it| it.attached.description.is_none() || it.must_ask_for_networks());
         let results = join_all(waiting.iter().map(|container| self.describe(&container.attached.key))).await;
 
         let mut outcome = Ok(());
@@ -301,6 +304,7 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         let details = self.inspect(&key.container).await?;
         // Without its labels, the container could escape the policies that select it. So it stays isolated.
         let details = details.with_context(|| format!("podman does not know {}", key.container))?;
+        self.restore_network(key, &details).await?;
         let description = if details.is_infra {
             self.pod_description(key, &details).await?
         } else {
@@ -308,6 +312,22 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         };
         self.store(key, description).await?;
         Ok(details)
+    }
+
+    /// Stores the network of an attachment again, if that was lost with its file.
+    async fn restore_network(&self, key: &AttachmentKey, details: &ContainerDetails) -> Result<()> {
+        let lacking = self.identities.lacking_networks(Runtime::Podman).into_iter().find(|it| it.key == *key);
+        let endpoint = lacking.and_then(|it| details.network_settings.endpoint_at(it.port.address));
+        let Some((name, _)) = endpoint else { return Ok(()) };
+        let found = parse_object(self.get(&format!("networks/{name}/json")).await?)?;
+        let network = match found.with_context(|| format!("podman does not know the network {name}"))? {
+            PodmanNetwork { driver: NetworkDriver::Weave, internal, .. } => {
+                Network { name: name.clone(), is_internal: internal }
+            }
+            // It uses the CNI plugin.
+            PodmanNetwork { .. } => Network::default(),
+        };
+        Ok(self.cni.set_network(key, network).await?)
     }
 
     async fn description(&self, details: &ContainerDetails) -> Result<ContainerDescription> {

@@ -204,7 +204,8 @@ impl Identities {
     /// Returns the containers of a runtime whose networks are unknown or unnamed.
     pub(super) fn lacking_networks(&self, runtime: Runtime) -> Vec<AttachedContainer> {
         let local = self.local.borrow();
-        let lacking = local.values().filter(|it| it.attached.runtime() == runtime && it.lacks_networks());
+        let lacking =
+            local.values().filter(|it| it.attached.runtime() == runtime && it.must_ask_for_networks());
         lacking.map(|container| container.attached.clone()).collect()
     }
 

@@ -77,7 +77,11 @@ impl LocalContainer {
 
     /// Returns whether its networks are unknown, or the name of one.
     pub fn lacks_networks(&self) -> bool {
-        self.attached.networks.is_empty() || self.attached.networks.iter().any(Network::is_unnamed)
+        self.attached.networks.iter().any(Network::is_unnamed)
+    }
+
+    pub(super) fn must_ask_for_networks(&self) -> bool {
+        self.lacks_networks() || self.attached.has_assumed_networks
     }
 
     /// Returns the namespace of the project that has built the image, if the container itself names no

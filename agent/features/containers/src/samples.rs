@@ -9,6 +9,8 @@ pub fn container(number: u8, name: &str, labels: &[(&str, &str)]) -> LocalContai
     let labels = labels.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect();
     LocalContainer::new(AttachedContainer {
         has_lost_interface: false,
+        has_assumed_networks: false,
+        has_lost_file: false,
         networks: Vec::new(),
         key: AttachmentKey { container: "0123456789abcdef".to_owned(), interface: "eth0".to_owned() },
         port: PodPort {

@@ -16,7 +16,7 @@ use weave_event_loop::{Allocations, EventLoopHandle};
 use weave_policy::ipv4;
 use weave_proto::identity::IdentityTable;
 use weave_proto::local::cni::{AttachmentKey, ContainerDescription};
-use weave_proto::networks::network_labels;
+use weave_proto::networks::{Network, network_labels};
 use weave_proto::peer::labels::{
     ContainerLabels, LabelledContainer, MAX_CONTAINERS, MAX_EXTRA_ADDRESSES, NodeLabels,
 };
@@ -71,6 +71,9 @@ pub struct IdentityTracker {
     pub policy_hash: watch::Receiver<Option<u64>>,
     /// The TCP port for links, which is also in that listing.
     pub tcp_port: Option<u16>,
+    /// Whether the last run has left rules for networks or policies. Without them, all its containers were in the
+    /// default network, unless a flush has removed the rules since.
+    pub had_rules: bool,
     pub notes: Notes,
 }
 
@@ -161,16 +164,28 @@ impl IdentityTracker {
             if attached.description.is_none() {
                 attached.description = self.description_without_file(&attached);
             }
-            // A DEL removes the file before the address. The container must not join all networks meanwhile.
-            if attached.networks.is_empty()
-                && let Some(known) = self.identities.local.borrow().get(&attached.key)
-                && known.attached.port == attached.port
-            {
-                attached.networks.clone_from(&known.attached.networks);
+            if attached.networks.is_empty() {
+                self.assume_networks(&mut attached);
             }
             containers.insert(attached.key.clone(), Some(LocalContainer::new(attached)));
         }
         containers
+    }
+
+    /// Sets the networks of a container whose files lack them.
+    fn assume_networks(&self, container: &mut AttachedContainer) {
+        // A DEL removes the file before the address. That is no loss.
+        if let Some(known) = self.identities.local.borrow().get(&container.key)
+            && known.attached.port == container.port
+        {
+            container.networks.clone_from(&known.attached.networks);
+            container.has_assumed_networks = known.attached.has_assumed_networks;
+            container.has_lost_file = known.attached.has_lost_file;
+            return;
+        }
+        let network = if self.had_rules { Network::lost(container.port.address) } else { Network::default() };
+        container.networks = vec![network];
+        container.has_assumed_networks = true;
     }
 
     /// Returns what other sources know about a container whose description is not on the disk.

@@ -225,6 +225,51 @@ fn networks_of_podman_separate_containers_without_its_api() {
     });
 }
 
+#[test]
+#[ignore = "needs podman: make test-system"]
+fn damaged_record_opens_nothing_and_its_lost_ports_are_reported() {
+    run_in_lab(|lab| {
+        let host = &lab.host("a")?;
+        let socket = host.folder().join("podman.sock");
+        host.launch(&AgentOptions::founder(1, &[]).flag(&format!("--podman-api={}", socket.display())))?;
+        host.wait_ready()?;
+        host.setup_cni()?;
+        let _outside = Server::start(lab.underlay(), "outside", PORT)?;
+        let outside = (OUTSIDE.parse::<IpAddr>()?, PORT).into();
+        let podman = Podman::with_netavark(host, &image(lab)?)?;
+        create_podman_networks(host, &podman)?;
+        let db = Member::of_podman(&podman, "db", "back", &[])?;
+        let api = Member::of_podman(&podman, "api", "front,back", &[&format!("--publish=8080:{PORT}")])?;
+        let stranger = host.pod("stranger")?;
+        let node = host.ns()?;
+        let ensure_closed = || {
+            let denied = [Probe::tcp(stranger.ns(), db.address), db.probe(outside)];
+            ensure_all_dropped(&denied.map(|probe| probe.with_control(Probe::tcp(&node, db.address))))
+        };
+
+        host.stop_agent()?;
+        for (entry, content) in
+            fs::read_dir(host.data_dir().join("cni/records"))?.zip(["{", ""].iter().cycle())
+        {
+            fs::write(entry?.path(), content)?;
+        }
+        host.relaunch()?;
+        wait_warning(host, "the agent has lost their networks", true)?;
+        ensure_closed()?;
+
+        let _api = podman.serve_api(&socket)?;
+        // Without policies, the agent asks podman again at once only if a container changes.
+        let _another = host.pod("another")?;
+        wait_warning(host, "the agent has lost their networks", false)?;
+        [db.address, outside].into_iter().try_for_each(|server| api.wait_reaches(server))?;
+        ensure_closed()?;
+        wait_warning(host, "have lost any published ports", true)?;
+        podman.remove("db")?;
+        podman.remove("api")?;
+        wait_warning(host, "have lost any published ports", false)
+    });
+}
+
 /// A container in the network `front`, with a published port.
 struct Web {
     name: String,

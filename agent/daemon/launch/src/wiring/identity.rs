@@ -70,6 +70,7 @@ impl Wiring {
         &mut self,
         requests: UpdateRequests,
         policy_hash: watch::Receiver<Option<u64>>,
+        had_rules: bool,
     ) {
         let tracker = IdentityTracker {
             identities: self.identities.clone(),
@@ -83,6 +84,7 @@ impl Wiring {
             policy_hash,
             notes: self.notes.clone(),
             tcp_port: self.tcp_port,
+            had_rules,
         };
         self.spawn("the identities of containers", tracker.run());
 

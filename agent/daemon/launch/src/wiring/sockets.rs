@@ -134,7 +134,7 @@ impl Wiring {
         let policy_updates = settings.has_container_policies().then_some(policy_updates);
         self.spawn_list_follower(follower, mesh_policies, policy_updates);
 
-        self.spawn_identities(identity_requests, policy_hash.clone());
+        self.spawn_identities(identity_requests, policy_hash.clone(), traffic.policies.last_run().has_rules);
         self.spawn_runtimes(settings, &cni, policy_hash, dns_services)?;
         self.spawn_cni_socket(cni)
     }

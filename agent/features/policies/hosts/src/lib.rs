@@ -347,7 +347,7 @@ impl<A: AddressAllocator, P: PortManager> HostPolicies<A, P> {
         if is_separating && snapshot.is_none() {
             return None;
         }
-        self.notes.set(ProblemKind::UnknownNetworks, containers.warning(is_separating));
+        self.notes.set(ProblemKind::UnknownNetworks, containers.warning());
         let has_other_nodes = snapshot.as_ref().is_some_and(|snapshot| !snapshot.table.routes.is_empty());
         let is_judged_elsewhere = !peers.is_empty() || (is_separating && has_other_nodes);
         let delay = if is_judged_elsewhere { GOSSIP_DELAY } else { Duration::ZERO };

@@ -79,18 +79,24 @@ impl Containers<'_> {
         }
     }
 
-    /// Returns a warning about the containers whose networks are not known.
-    pub(super) fn warning(&self, is_separating: bool) -> Option<String> {
+    /// Returns a warning about the containers whose networks or published ports are not known.
+    pub(super) fn warning(&self) -> Option<String> {
         let lacking =
             self.local.values().filter(|container| container.lacks_networks() && !container.is_pending);
-        let (unknown, unnamed): (Vec<_>, Vec<_>) = lacking.partition(|it| it.attached.networks.is_empty());
+        let (lost, unnamed): (Vec<_>, Vec<_>) =
+            lacking.partition(|it| it.attached.networks.iter().any(Network::is_lost));
         let names = |list: Vec<&LocalContainer>| {
             first_of(&Vec::from_iter(list.into_iter().map(LocalContainer::name)))
         };
         let mut warnings = Vec::new();
-        if let Some(names) = names(unknown).filter(|_| is_separating) {
+        if let Some(names) = names(lost) {
             warnings.push(format!(
-                "containers count as members of all networks, because their own are unknown: {names}; restart them"
+                "containers are cut off, because the agent has lost their networks: {names}; restart them"
+            ));
+        }
+        if let Some(names) = names(self.local.values().filter(|it| it.attached.has_lost_file).collect()) {
+            warnings.push(format!(
+                "containers have lost any published ports with their files in cni/records: {names}; restart them"
             ));
         }
         if let Some(names) = names(unnamed) {

@@ -169,7 +169,7 @@ kinds! {
         UnconfinedContainers: Warning,
         /// podman does not report its containers' labels.
         PodmanLabels: Warning,
-        /// The networks of some containers are not known.
+        /// The networks or the published ports of some containers are not known.
         UnknownNetworks: Warning,
         /// The names of Docker's networks cannot be saved.
         UnsavedNetworks: Warning,
