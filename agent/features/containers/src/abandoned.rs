@@ -19,7 +19,7 @@ use super::api::{
     ContainerDetails, ListedContainer, ListedNetwork, NetworkDriver, filters_parameter, parse_list,
     parse_object,
 };
-use super::detached::may_ask_docker;
+use super::dockerd::may_ask_docker;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// The most containers that the problem names.

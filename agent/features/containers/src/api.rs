@@ -208,6 +208,9 @@ pub(super) struct ContainerConfig {
     /// A name or a number. Empty for the default.
     #[serde(deserialize_with = "lenient")]
     pub(super) stop_signal: String,
+    /// In seconds. `None` for the default, and negative for no limit.
+    #[serde(deserialize_with = "lenient")]
+    pub(super) stop_timeout: Option<i32>,
 }
 
 #[derive(Debug, Default, Deserialize)]

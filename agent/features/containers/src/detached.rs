@@ -13,6 +13,7 @@ use weave_proto::text::abridged;
 use weave_reporting::notes::{Notes, ProblemKind};
 
 use super::api::{ContainerState, Endpoint, ListedContainer, ListedNetwork, NetworkDriver, parse_list};
+use super::dockerd::may_ask_docker;
 use super::registry::Identities;
 use super::rules::LocalContainer;
 
@@ -142,13 +143,6 @@ fn is_detached(endpoint: &Endpoint, attached: &[LocalContainer]) -> bool {
         }
     }
     true
-}
-
-/// Returns false if systemd would start a stopped Docker for a connection to its socket.
-pub(super) fn may_ask_docker() -> bool {
-    let is_docker_running = Path::new("/run/docker.pid").exists();
-    let has_systemd = Path::new("/run/systemd/system").exists();
-    is_docker_running || !has_systemd
 }
 
 fn warning(detached: &BTreeSet<String>) -> Option<String> {

@@ -26,8 +26,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context as _, Error, Result};
+use futures_util::future::OptionFuture;
 use tokio::sync::{Notify, watch};
-use tokio::time::timeout;
+use tokio::time::{sleep_until, timeout};
 use weave_cni_server::descriptions::Runtime;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_dns::ServiceRegistry;
@@ -43,6 +44,7 @@ use self::stopping::StoppingContainers;
 pub use super::api::ListedContainer;
 use super::api::{Event, EventAction};
 use super::compose;
+use super::dockerd::{DockerRun, may_ask_docker_after};
 use super::images::{Images, Reported};
 use super::published_ports;
 use super::registry::Identities;
@@ -56,6 +58,8 @@ const INTERVAL_GROWTH_DIVISOR: u32 = 8;
 /// The time between two checks of the containers without `--dns`. No event reports that their policies have
 /// changed, or that the node was hidden.
 const MISSING_DNS_INTERVAL: Duration = Duration::from_secs(5);
+/// The time between two attempts to open the event stream again, as after a restart of Docker with `live-restore`.
+const RESUBSCRIBE_INTERVAL: Duration = Duration::from_secs(3);
 /// How long the end of a container waits for its description.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -88,6 +92,30 @@ struct Subscription {
     stopping: StoppingContainers,
 }
 
+/// The agent's access to Docker's events.
+#[derive(Default)]
+struct EventSource {
+    /// `None` while the stream is closed.
+    subscription: Option<Subscription>,
+    /// The run of Docker that has accepted the last subscription.
+    last_run: Option<DockerRun>,
+}
+
+impl EventSource {
+    /// Opens the event stream. Without it, new containers still get their names, because each `Join` causes an update.
+    async fn subscribe(&mut self, engine: &Path) {
+        match open_events(engine).await {
+            Ok(lines) => {
+                self.subscription = Some(Subscription { lines, stopping: StoppingContainers::default() });
+                self.last_run = DockerRun::current();
+            }
+            Err(error) => {
+                tracing::debug!(error = format!("{error:#}"), "cannot subscribe to Docker's events")
+            }
+        }
+    }
+}
+
 /// The task that asks Docker.
 pub struct DockerWatch<A, P> {
     pub cni: Arc<Cni<A, P>>,
@@ -118,7 +146,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         drop(self.identities.table().wait_for(|table| !table.is_starting).await);
 
         let mut interval = MIN_INTERVAL;
-        let mut events = None;
+        let mut events = EventSource::default();
         let mut observed = ObservedContainers::default();
         let mut policies = self.policy_hash.clone();
         let mut attached = self.identities.local();
@@ -131,7 +159,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
                     () = self.joined.notified() => {}
                     Ok(()) = policies.changed() => {}
                     Ok(()) = attached.changed(), if observed.has_dns_warning() => {}
-                    () = self.wait_for_event(&mut events) => {}
+                    () = self.wait_for_event(engine, &mut events) => {}
                     () = self.report_differences(&observed) => {}
                 }
             };
@@ -163,25 +191,39 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
     /// Returns after an event that calls for an update. Closes the event stream when the last endpoint is
     /// gone, because an open stream delays Docker's shutdown by 5 s.
     ///
-    /// Only the next `Join` opens the stream again. If Docker was stopped, a connection to its socket would
-    /// make systemd start it.
-    async fn wait_for_event(&self, events: &mut Option<Subscription>) {
-        while let Some(subscription) = events {
+    /// If Docker ends the stream while endpoints remain, returns when a new one is open.
+    async fn wait_for_event(&self, engine: &Path, events: &mut EventSource) {
+        while let Some(subscription) = &mut events.subscription {
             match self.read_event(subscription).await {
                 Ok(AfterEvent::Update) => return,
                 Ok(AfterEvent::KeepReading) => {}
-                Ok(AfterEvent::Close) => *events = None,
+                Ok(AfterEvent::Close) => events.subscription = None,
                 Err(error) => {
                     tracing::debug!(error = format!("{error:#}"), "cannot follow Docker's events");
-                    *events = None;
+                    events.subscription = None;
                 }
             }
         }
-        std::future::pending().await
+        while events.subscription.is_none() {
+            weave_os::tick::sleep(RESUBSCRIBE_INTERVAL).await;
+            if !self.identities.local.borrow().values().any(|it| it.attached.runtime() == Runtime::Docker) {
+                return std::future::pending().await;
+            }
+            if may_ask_docker_after(events.last_run) {
+                events.subscribe(engine).await;
+            }
+        }
     }
 
     async fn read_event(&self, events: &mut Subscription) -> Result<AfterEvent> {
-        let Some(line) = events.lines.next_line().await? else { return Ok(AfterEvent::Close) };
+        let line = tokio::select! {
+            line = events.lines.next_line() => line?,
+            Some(()) = OptionFuture::from(events.stopping.next_timeout().map(sleep_until)) => {
+                events.stopping.forget_survivors();
+                return Ok(AfterEvent::Update);
+            }
+        };
+        let Some(line) = line else { return Ok(AfterEvent::Close) };
         let action = match serde_json::from_str::<Event>(&line) {
             Ok(event) => {
                 events.stopping.on_event(&event);
@@ -213,7 +255,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
     async fn update(
         &self,
         engine: &Path,
-        events: &mut Option<Subscription>,
+        events: &mut EventSource,
         observed: &mut ObservedContainers,
     ) -> Result<Naming> {
         let mut known = EndpointNames::read(&self.cni).await?;
@@ -223,13 +265,13 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             return Ok(Naming::Complete);
         }
 
-        if events.is_none() {
-            *events = subscribe(engine).await;
+        if events.subscription.is_none() {
+            events.subscribe(engine).await;
         }
         let list = match list_containers(engine).await {
             Ok(list) => list,
-            // Docker may have been stopped, and a retry would make systemd start it. A new name or a change
-            // of health is then noticed only at the next update.
+            // Docker may have been stopped, and a retry would make systemd start it. Its next event
+            // stream causes an update.
             Err(error) if known.naming() == Naming::Complete => {
                 tracing::debug!(error = format!("{error:#}"), "cannot list Docker's containers");
                 return Ok(Naming::Complete);
@@ -239,11 +281,11 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
 
         let list = list.as_slice();
         self.record_published_ports(list);
-        let stopping = match events {
+        let stopping = match &mut events.subscription {
             Some(events) => events.stopping.check(engine).await,
-            None => &BTreeSet::new(),
+            None => BTreeSet::new(),
         };
-        self.report_to_dns(list, stopping);
+        self.report_to_dns(list, &stopping);
         let endpoint_ids = known.ids();
         let warning = compose::mixed_projects_warning(list, &endpoint_ids);
         self.conflicts.mixed_projects.store(warning.is_some(), Ordering::Relaxed);
@@ -354,18 +396,6 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             self.cni.set_network(&attached.key, Network { name: name.clone(), is_internal }).await?;
         }
         Ok(())
-    }
-}
-
-/// Opens Docker's event stream. Without it, new containers still get their names, because each `Join` causes
-/// an update.
-async fn subscribe(engine: &Path) -> Option<Subscription> {
-    match open_events(engine).await {
-        Ok(lines) => Some(Subscription { lines, stopping: StoppingContainers::default() }),
-        Err(error) => {
-            tracing::debug!(error = format!("{error:#}"), "cannot subscribe to Docker's events");
-            None
-        }
     }
 }
 

@@ -18,6 +18,7 @@ mod compose;
 pub mod detached;
 mod differences;
 pub mod docker;
+mod dockerd;
 mod images;
 mod local_answers;
 pub mod podman;

@@ -423,7 +423,7 @@ fn replica_leaves_dns_at_its_stop_signal_only() {
         let scene = Scene::new(lab, &[])?;
         scene.docker.run(&format!("{CREATE} weave"))?;
         // The first process of a container ignores these signals, because it has no handlers.
-        let options = "--detach --network weave --network-alias api --stop-signal SIGUSR1";
+        let options = "--detach --network weave --network-alias api --stop-signal SIGUSR1 --stop-timeout 600";
         let mut addresses = Vec::new();
         for name in ["reloaded", "stopped", "other"] {
             scene.docker.run(&format!("{RUN} {options} --name {name} {IMAGE}"))?;
@@ -435,9 +435,40 @@ fn replica_leaves_dns_at_its_stop_signal_only() {
         client.wait("api.weave.local", &[addresses[0], addresses[2]])?;
         ping(scene.far.ns(), addresses[1])?;
 
-        scene.docker.run("docker restart stopped")?;
+        scene.docker.run("docker restart -t 0 stopped")?;
         addresses[1] = scene.wait_found("stopped", "stopped")?;
-        client.wait("api.weave.local", &addresses)
+        client.wait("api.weave.local", &addresses)?;
+        scene.docker.run("docker rm --force reloaded stopped other").map(drop)
+    });
+}
+
+#[test]
+#[ignore = "needs Docker: make test-system STAGE=long"]
+fn long_health_follows_a_live_restore_and_a_survived_stop_signal() {
+    run_in_lab(|lab| {
+        let mut scene = Scene::new(lab, &[])?;
+        scene.docker.stop_daemon("TERM")?;
+        let configure = r#"echo '{"live-restore": true}' > /etc/docker/daemon.json"#;
+        scene.docker.userland().run("sh", &["-c", configure])?;
+        scene.docker.start_daemon()?;
+        scene.docker.run(&format!("{CREATE} weave"))?;
+        let options = "--detach --network weave --network-alias api --stop-signal SIGUSR1 --stop-timeout 10";
+        let mut addresses = Vec::new();
+        for name in ["one", "two"] {
+            scene.docker.run(&format!("{RUN} {options} --name {name} {IMAGE}"))?;
+            addresses.push(scene.wait_found(name, name)?);
+        }
+
+        scene.docker.stop_daemon("TERM")?;
+        scene.docker.start_daemon()?;
+        // The new name shows that the agent follows Docker again.
+        scene.docker.run("docker rename two renamed")?;
+        scene.wait_found("renamed", "renamed")?;
+        let client = Client::new(scene.far.ns(), &scene.other)?;
+        scene.docker.run("docker kill --signal USR1 one")?;
+        client.wait("api.weave.local", &addresses[1..])?;
+        client.wait("api.weave.local", &addresses)?;
+        scene.docker.run("docker rm --force one renamed").map(drop)
     });
 }
 

@@ -1,10 +1,14 @@
 //! Finds out which of Docker's containers have got their stop signal.
 //!
 //! Docker has no state for that, but an event `kill` for each signal. It is the same for `docker stop` and for a signal that
-//! only makes a server reload its files, so the signal is compared with the container's stop signal.
+//! only makes a server reload its files, so the signal is compared with the container's stop signal. `docker kill` can
+//! send that too, so a container that outlives its stop timeout counts as running again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use super::engine::inspect;
 use crate::api::{Event, EventAction};
@@ -20,12 +24,17 @@ const SIGTERM: i32 = 15;
 /// The real-time signals, as Docker numbers them.
 const SIGRTMIN: i32 = 34;
 const SIGRTMAX: i32 = 64;
+/// The seconds after which `docker stop` kills a container that has no timeout of its own.
+const DEFAULT_STOP_TIMEOUT: i32 = 10;
+/// The time for Docker to report that it has killed a container.
+const KILL_MARGIN: Duration = Duration::from_secs(2);
 
 /// The containers that have got signals since their start, by ID.
 #[derive(Default)]
 pub(super) struct StoppingContainers {
     unchecked: BTreeMap<String, BTreeSet<i32>>,
-    stopping: BTreeSet<String>,
+    /// Each has the time by which Docker would have killed it. `None` if Docker waits for ever.
+    stopping: BTreeMap<String, Option<Instant>>,
 }
 
 impl StoppingContainers {
@@ -45,18 +54,30 @@ impl StoppingContainers {
     }
 
     /// Asks Docker for the stop signals of the containers that have got a signal. Returns the stopping ones.
-    pub(super) async fn check(&mut self, engine: &Path) -> &BTreeSet<String> {
+    pub(super) async fn check(&mut self, engine: &Path) -> BTreeSet<String> {
         for (id, signals) in std::mem::take(&mut self.unchecked) {
             match inspect(engine, &id).await {
                 Ok(Some(details)) if is_stopped_by(&signals, &details.config.stop_signal) => {
-                    self.stopping.insert(id);
+                    let timeout = details.config.stop_timeout.unwrap_or(DEFAULT_STOP_TIMEOUT);
+                    let timeout = u64::try_from(timeout).ok().map(Duration::from_secs);
+                    self.stopping.insert(id, timeout.map(|timeout| Instant::now() + timeout + KILL_MARGIN));
                 }
                 Ok(_) => {}
                 // Its names still end with the container.
                 Err(error) => tracing::debug!(error = format!("{error:#}"), "cannot read a stop signal"),
             }
         }
-        &self.stopping
+        self.stopping.keys().cloned().collect()
+    }
+
+    /// Forgets the containers that have outlived their stop timeouts.
+    pub(super) fn forget_survivors(&mut self) {
+        self.stopping.retain(|_, end| end.is_none_or(|end| Instant::now() < end));
+    }
+
+    /// Returns when to call [`Self::forget_survivors`].
+    pub(super) fn next_timeout(&self) -> Option<Instant> {
+        self.stopping.values().flatten().copied().min()
     }
 }
 
