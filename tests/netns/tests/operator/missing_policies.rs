@@ -4,6 +4,7 @@ use std::fs;
 
 use anyhow::{Result, ensure};
 use weave_netns::probe::{self, Probe};
+use weave_netns::wait::until;
 use weave_netns::{AgentOptions, Host, eventually, run_in_lab};
 
 const CLOSED: &str =
@@ -109,6 +110,13 @@ fn long_joining_node_attaches_nothing_until_policies_are_chosen() {
         new.stop_agent()?;
         new.launch(&AgentOptions::secured())?;
         wait_held(&new, "lacks the network policies of first")?;
+        // It still waits after a run in which it has forgotten them.
+        new.stop_agent()?;
+        fs::remove_file(new.data_dir().join("peer-labels.json"))?;
+        new.relaunch()?;
+        new.wait_ready()?;
+        first.relaunch()?;
+        wait_held(&new, "lacks the network policies of first")?;
         new.stop_agent()?;
         new.launch(&AgentOptions::secured().flag("--no-policies"))?;
         new.wait_ready()?;
@@ -130,7 +138,14 @@ fn policies_are_switched_on_node_by_node() {
 
         a.stop_agent()?;
         a.launch(&AgentOptions::secured().flag(&write_policy(&a)?))?;
-        wait_held(&b, "lacks the network policies of a")?;
+        // The other node was there first, so it only warns, also after a restart.
+        for name in ["before-restart", "after-restart"] {
+            until("b warns", || b.weave(&["status"]), |status| status.contains("run without restrictions"))?;
+            b.pod(name)?;
+            b.stop_agent()?;
+            b.launch(&AgentOptions::secured())?;
+            b.wait_ready()?;
+        }
         eventually("running containers work", || probe::ask_tcp(client.ns(), server.service()))?;
 
         b.stop_agent()?;

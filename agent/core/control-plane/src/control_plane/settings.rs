@@ -113,7 +113,7 @@ impl ControlPlane {
     }
 
     /// Returns the version of a peer's policies. `None` if the two peers need not have the same, and for this
-    /// peer if it has none: it then attaches no containers, unless the operator has switched policies off.
+    /// peer if it has none: another task reports that, unless the operator has switched policies off.
     fn policies_setting(&self, peer: &Advertisement) -> Option<SettingValue<'static>> {
         if !self.shares_policies_with(peer.features) {
             return None;

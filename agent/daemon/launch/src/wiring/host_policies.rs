@@ -12,7 +12,7 @@ use weave_host_policies::{Folder, HostPolicies, MeshPolicies, PeerPolicies};
 use weave_policy_engine::PolicyHandle;
 use weave_proto::peer::members::PolicyBundle;
 use weave_settings::Settings;
-use weave_state_files::data_dir::{FOLDER_POLICIES, POLICY_REFERENCES};
+use weave_state_files::data_dir::{BEFORE_POLICIES, FOLDER_POLICIES, POLICY_REFERENCES};
 
 use super::Wiring;
 
@@ -59,7 +59,9 @@ impl Wiring {
             label_changes: self.label_changes.clone(),
             node: self.node.clone(),
             is_compared,
+            mark: BEFORE_POLICIES.at(&self.paths.data_dir).reporting_to(&self.notes),
             holds: self.holds.clone(),
+            notes: self.notes.clone(),
         };
         self.spawn("the policies of the peers", task.run());
         receiver

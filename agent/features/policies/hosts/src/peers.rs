@@ -2,6 +2,9 @@
 //!
 //! Each node enforces the policies only for its own containers. So these would be unprotected on a node that
 //! has joined without `--policy-dir`, or whose directory is still empty.
+//!
+//! A node that has been in the mesh before any peer had policies only warns, until it gets a source of policies itself.
+//! Otherwise a trial on one node would stop all others.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -15,15 +18,19 @@ use weave_node::net::NodeNetwork;
 use weave_proto::text::abridged;
 use weave_proto::{Nickname, PeerName};
 use weave_reporting::holds::{Hold, Holds};
+use weave_reporting::notes::{Notes, ProblemKind};
 use weave_settings::Settings;
 use weave_settings::resolve::Resolved;
 use weave_settings::table::POLICY_DIR;
+use weave_state_files::data_dir::{DataFile, json};
 
 use super::content::FolderPolicies;
 use super::folder::FolderContent;
 
 /// The time between two checks while a new node waits for the listings that its neighbours have announced.
 const LISTINGS_INTERVAL: Duration = Duration::from_millis(50);
+/// The time until a failed change of the mark is repeated.
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The most peers that the problem names.
 const MAX_NAMED: usize = 5;
 
@@ -38,7 +45,11 @@ pub struct PeerPolicies {
     /// Becomes true when the node has its address, and has been compared with the peers that it knew of by
     /// then. New containers wait for that.
     pub is_compared: watch::Sender<bool>,
+    /// Keeps whether the node has been in the mesh before any policies. The first comparison decides that, because
+    /// a later one may lack the listing of a peer that is off.
+    pub mark: DataFile,
     pub holds: Holds,
+    pub notes: Notes,
 }
 
 impl PeerPolicies {
@@ -46,6 +57,9 @@ impl PeerPolicies {
     pub async fn run(mut self) -> Result<()> {
         let mut bridge = self.node.watch_bridge();
         let empty_hash = FolderPolicies::default().hash();
+        let has_folder = self.folder.is_some();
+        let mut predates_policies: Option<bool> = self.mark.load(json);
+        let mut saved = predates_policies;
         let mut folder = self.folder.take().map_or_else(|| watch::channel(None).1, |content| content.0);
         let mut first_listings = FirstListings::default();
         loop {
@@ -63,21 +77,41 @@ impl PeerPolicies {
             let has_chosen = folder.borrow_and_update().is_some()
                 || settings.has_mesh_policies
                 || settings.policies.no_policies;
-            let reason = if has_chosen { None } else { hold_reason(&settings, enforcing.collect()) };
-            self.holds.set(Hold::PeerPolicies, reason);
+            let lack = if has_chosen { None } else { describe_lack(&settings, enforcing.collect()) };
+            if has_folder || settings.has_mesh_policies {
+                predates_policies = Some(false);
+            }
+            self.report(lack.as_deref(), predates_policies == Some(true));
             if has_address && (has_chosen || first_listings.have_arrived(awaited)) {
                 self.is_compared.send_replace(true);
             }
 
             let is_compared = *self.is_compared.borrow();
+            if is_compared && !has_chosen {
+                predates_policies.get_or_insert_with(|| lack.is_none());
+            }
+            // The status shows a failed write.
+            if saved != predates_policies && self.mark.write_json_async(&predates_policies).await.is_ok() {
+                saved = predates_policies;
+            }
             tokio::select! {
                 changed = self.label_changes.changed() => changed?,
                 Ok(()) = self.settings.changed() => {}
                 Ok(()) = folder.changed() => {}
                 Ok(()) = bridge.changed(), if !is_compared => {}
                 () = sleep(LISTINGS_INTERVAL), if has_address && !is_compared => {}
+                () = sleep(RETRY_INTERVAL), if saved != predates_policies => {}
             }
         }
+    }
+
+    /// Holds new containers because of a `lack` of policies, or only warns of it.
+    fn report(&self, lack: Option<&str>, predates_policies: bool) {
+        let (warning, hold) = if predates_policies { (lack, None) } else { (None, lack) };
+        self.holds
+            .set(Hold::PeerPolicies, hold.map(|lack| format!("no container can start, because {lack}")));
+        let warning = warning.map(|lack| format!("containers run without restrictions, because {lack}"));
+        self.notes.set(ProblemKind::PeerPolicies, warning);
     }
 }
 
@@ -96,8 +130,8 @@ impl FirstListings {
     }
 }
 
-/// Returns why new containers must wait. `enforcing` are the peers that have policies.
-fn hold_reason(settings: &Settings, enforcing: Vec<Nickname>) -> Option<String> {
+/// Says what the node lacks, and how to fix that. `enforcing` are the peers that have policies.
+fn describe_lack(settings: &Settings, enforcing: Vec<Nickname>) -> Option<String> {
     if enforcing.is_empty() {
         return None;
     }
@@ -106,7 +140,7 @@ fn hold_reason(settings: &Settings, enforcing: Vec<Nickname>) -> Option<String> 
         None => POLICY_DIR.advice("DIR", settings.is_locked),
     };
     Some(format!(
-        "no container can start, because this node lacks the network policies of {}: to enforce them here, {remedy}; to run \
+        "this node lacks the network policies of {}: to enforce them here, {remedy}; to run \
          without them, start the agent with --no-policies (or WEAVE_NO_POLICIES=true)",
         abridged(enforcing, MAX_NAMED)
     ))

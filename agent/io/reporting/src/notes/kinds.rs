@@ -151,6 +151,10 @@ kinds! {
         PolicyFiles: Warning,
         /// The policies of the folder cannot be saved.
         UnsavedPolicies: Warning,
+        /// A peer has got policies after this node has joined, and this node has none.
+        PeerPolicies: Warning,
+        /// The node cannot save whether it has joined before any policies.
+        UnsavedPolicyMark: Warning,
         /// The policies that this node enforces cannot be saved.
         UnsavedEnforcedPolicies: Warning,
         /// The labels of other nodes' containers cannot be saved.

@@ -62,6 +62,8 @@ files! {
     IPV6_RANGES: "ipv6-ranges", "the IPv6 ranges", unsaved: Some(ProblemKind::UnsavedIpv6Ranges);
     ENFORCED_POLICIES: "network-policies.json", "the network policies", unsaved: Some(ProblemKind::UnsavedEnforcedPolicies);
     FOLDER_POLICIES: "policy-dir.json", "the last good network policies", unsaved: Some(ProblemKind::UnsavedPolicies);
+    BEFORE_POLICIES: "before-policies.json", "whether the node has joined before any policies",
+        unsaved: Some(ProblemKind::UnsavedPolicyMark);
     PEER_LABELS: "peer-labels.json", "the labels of other nodes' containers", unsaved: Some(ProblemKind::UnsavedLabels);
     ROUTES: "routes.json", "the routes from Kubernetes", unsaved: Some(ProblemKind::UnsavedRoutes);
     UPLINKS: "uplinks.json", "the uplinks of exit nodes",
