@@ -29,9 +29,10 @@ const UNNAMED_PREFIX: &str = "id:";
 const LOST_PREFIX: &str = "lost-";
 
 /// A network of Docker or podman.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Network {
-    /// At most [`MAX_NETWORK_LEN`] bytes.
+    /// At most 253 bytes. It begins with `id:` while the real name is unknown.
     pub name: String,
     /// Whether it leads only to its own members.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

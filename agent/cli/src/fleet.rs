@@ -6,7 +6,7 @@ use weave_proto::local::status::Status;
 use weave_status::answers::fleet::{self, Fleet, FleetCollector};
 use weave_status::answers::health::{MAX_PARALLEL, NODE_TIMEOUT};
 use weave_status::peers::reachable_peers;
-use weave_status::render::{Table, ports_text};
+use weave_status::render::{Table, networks_text, ports_text};
 
 use super::client::AgentClient;
 use super::error::{CommandError, CommandResult, Exit};
@@ -67,7 +67,7 @@ fn request_policies(agent: &AgentClient, collector: &FleetCollector) -> CommandR
 
 fn table(fleet: &Fleet) -> Table {
     let mut table = Table::default();
-    table.row(["NAMESPACE", "NAME", "NODE", "ADDRESS", "ISOLATED", "PORTS"].map(str::to_owned));
+    table.row(["NAMESPACE", "NAME", "NODE", "ADDRESS", "ISOLATED", "NETWORKS", "PORTS"].map(str::to_owned));
     for container in &fleet.containers {
         let isolated = match container.isolated.as_deref() {
             None => "unknown".to_owned(),
@@ -75,11 +75,20 @@ fn table(fleet: &Fleet) -> Table {
             Some(directions) if container.other_interfaces.is_empty() => directions.join(","),
             Some(directions) => format!("{} (not in its second network)", directions.join(",")),
         };
+        let networks = networks_text(&container.networks);
         let ports = ports_text(&container.host_ports);
         let namespace = container.namespace.as_deref().unwrap_or("-");
         table.row(
-            [namespace, &container.name, &container.node, &container.address.to_string(), &isolated, &ports]
-                .map(str::to_owned),
+            [
+                namespace,
+                &container.name,
+                &container.node,
+                &container.address.to_string(),
+                &isolated,
+                &networks,
+                &ports,
+            ]
+            .map(str::to_owned),
         );
     }
     table

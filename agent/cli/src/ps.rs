@@ -25,7 +25,7 @@ pub(super) struct PsArgs {
 
 pub(super) const LONG_ABOUT: &str = "\
 List the containers of this node that have an address. A pipe gets the format of Weave Net: ID, MAC address, IP \
-addresses and name, without a header. The last column has the ports that the agent publishes for a container, which \
+addresses and name, without a header. A terminal, --json and --all also show the networks. The last column has the ports that the agent publishes for a container, which \
 `docker ps` does not show. The rows `weave:expose` are the node's addresses on the bridge.
 
 With --all, the command names the nodes that do not answer, and then exits with 4. In a locked mesh, run it on the admin node.";

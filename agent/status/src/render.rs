@@ -19,7 +19,9 @@ use weave_proto::{Nickname, PeerName};
 
 use self::lists::{connections, ipam, peers, targets};
 
-pub use self::container_list::{allocations, containers, ports_text, ps, ps_table, with_prefix};
+pub use self::container_list::{
+    allocations, containers, networks_text, ports_text, ps, ps_table, with_prefix,
+};
 pub use self::pointer::{PointerError, value_at};
 pub use self::summary::{health_text, since_text, summary};
 pub use self::table::{Table, clean, pad};

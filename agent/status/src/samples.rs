@@ -118,6 +118,7 @@ pub fn allocation(container: &str, address: &str, mac: Option<&str>, pod: Option
         mac: mac.map(str::to_owned),
         pod: pod.map(str::to_owned),
         runtime_id: None,
+        networks: Vec::new(),
         host_ports: Vec::new(),
         other_interfaces: Vec::new(),
         identity: None,

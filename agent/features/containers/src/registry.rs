@@ -189,9 +189,15 @@ impl Identities {
         self.host_ports.send_replace(by_address.collect());
     }
 
-    /// Adds the identity, the host ports and the other networks to an allocation of this node.
+    /// Adds the identity, the networks, the host ports and the other interfaces to an allocation of this node.
     pub fn describe(&self, allocation: &mut AllocationStatus) {
         allocation.identity = self.of(allocation);
+        let key = AttachmentKey {
+            container: allocation.container.clone(),
+            interface: allocation.interface.clone(),
+        };
+        allocation.networks =
+            self.local.borrow().get(&key).map(|it| it.attached.networks.clone()).unwrap_or_default();
         allocation.host_ports =
             self.host_ports.borrow().get(&allocation.address).cloned().unwrap_or_default();
         let others = allocation

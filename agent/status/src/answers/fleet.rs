@@ -9,6 +9,7 @@ use weave_proto::PeerName;
 use weave_proto::local::cni::PortMapping;
 use weave_proto::local::control::Failure;
 use weave_proto::local::status::{AllocationStatus, Status};
+use weave_proto::networks::Network;
 use weave_proto::peer::Query;
 
 use crate::containers::{label, short_id, split_name};
@@ -40,6 +41,9 @@ pub struct FleetContainer {
     /// The directions in which policies apply to it: `ingress` and `egress`. `None` if this node lacks its
     /// labels. The released JSON has these words, which differ from the serialised form of [`Direction`].
     pub isolated: Option<Vec<String>>,
+    /// Its networks, first that of this address. Empty in Kubernetes, and on a node of an earlier release.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub networks: Vec<Network>,
     /// The ports of its node that the agent leads to it.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub host_ports: Vec<PortMapping>,
@@ -104,6 +108,7 @@ impl FleetCollector {
                 node: status.nickname.to_string(),
                 address: allocation.address,
                 isolated: None,
+                networks: allocation.networks.clone(),
                 host_ports: allocation.host_ports.clone(),
                 other_interfaces: allocation.other_interfaces.clone(),
             });

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use weave_proto::Ipv6Range;
 use weave_proto::local::cni::PortMapping;
 use weave_proto::local::status::{AllocationStatus, Status};
+use weave_proto::networks::Network;
 
 use super::EXPOSE;
 use super::table::Table;
@@ -51,7 +52,7 @@ pub fn ps(status: &Status, wanted: &[String]) -> String {
 /// Like [`ps`], for a terminal: with a header, and with the names that the other commands print.
 pub fn ps_table(status: &Status, wanted: &[String]) -> Table {
     let mut table = Table::default();
-    table.row(["NAME", "ADDRESS", "INTERFACE", "ID", "PORTS"].map(str::to_owned));
+    table.row(["NAME", "ADDRESS", "INTERFACE", "ID", "NETWORKS", "PORTS"].map(str::to_owned));
     for allocation in allocations(status, wanted) {
         let (name, interface) = if allocation.container == EXPOSE {
             ("(this node)".to_owned(), &status.node.bridge)
@@ -67,6 +68,7 @@ pub fn ps_table(status: &Status, wanted: &[String]) -> Table {
             both_addresses(status, allocation.address),
             interface,
             short_id(allocation),
+            networks_text(&allocation.networks),
             ports_text(&allocation.host_ports),
         ]);
     }
@@ -75,6 +77,15 @@ pub fn ps_table(status: &Status, wanted: &[String]) -> Table {
         table.row([display_name(lost), address, lost.interface.clone(), short_id(lost)]);
     }
     table
+}
+
+/// Returns the names of networks, without blanks between them. An internal one has the suffix `(internal)`.
+pub fn networks_text(networks: &[Network]) -> String {
+    if networks.is_empty() {
+        return "-".to_owned();
+    }
+    let text = |it: &Network| if it.is_internal { format!("{}(internal)", it.name) } else { it.name.clone() };
+    Vec::from_iter(networks.iter().map(text)).join(",")
 }
 
 /// Returns host ports in the notation of `docker ps`, without blanks.

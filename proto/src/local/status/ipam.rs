@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::identity::ContainerIdentity;
 use crate::local::cni::PortMapping;
 use crate::name::UniverseId;
+use crate::networks::Network;
 use crate::{AddressRange, Cidr, Nickname, PeerName};
 
 /// The allocator's state.
@@ -130,6 +131,9 @@ pub struct AllocationStatus {
     /// The namespace, workload and name of the container or pod. Missing while they are not known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub identity: Option<ContainerIdentity>,
+    /// The container's networks, first that of this address. Missing in Kubernetes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub networks: Vec<Network>,
     /// The ports of the node that the agent leads to the container. Missing if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_ports: Vec<PortMapping>,

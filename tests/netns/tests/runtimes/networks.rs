@@ -216,6 +216,8 @@ fn networks_of_podman_separate_containers_without_its_api() {
         ensure_all_dropped(&denied.map(|probe| probe.with_control(api.probe(db.address))))?;
         Client::new(&web.ns, a)?.wait("api.weave.local", &[api.address.ip()])?;
         Client::new(&web.ns, a)?.wait("db.weave.local", &NOBODY)?;
+        wait_output(a, "ps --all", &["NETWORKS", " back(internal)", " front,back(internal)", " weave"])?;
+        wait_output(a, "ps --json db", &[r#""name": "back""#, r#""is_internal": true"#])?;
         wait_output(b, "policy why web db 80", &["the source is in front, the destination in back"])?;
 
         // A container that moves to another network loses the interface with its first routes.

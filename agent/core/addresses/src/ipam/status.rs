@@ -167,6 +167,7 @@ fn allocation_status(allocation: &Allocation) -> AllocationStatus {
         // The agent adds them from its DNS names.
         runtime_id: None,
         host_ports: Vec::new(),
+        networks: Vec::new(),
         other_interfaces: Vec::new(),
         identity: None,
         names: Vec::new(),

@@ -340,6 +340,7 @@ fn to_status(key: &AttachmentKey, address: IpAddr, port: Option<&PodPort>) -> Al
         pod: port.and_then(|port| port.pod.clone()),
         identity: None,
         runtime_id: None,
+        networks: Vec::new(),
         host_ports: Vec::new(),
         other_interfaces: Vec::new(),
         names: Vec::new(),

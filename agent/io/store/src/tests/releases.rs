@@ -88,7 +88,7 @@ fn released_stores_open_with_identity_ring_and_pods() {
         // The report has these fields from the files next to the store.
         for allocation in &mut before.allocations {
             (allocation.runtime_id, allocation.names, allocation.identity) = Default::default();
-            (allocation.host_ports, allocation.other_interfaces) = Default::default();
+            (allocation.host_ports, allocation.other_interfaces, allocation.networks) = Default::default();
         }
         let now = Instant::now();
         let after = allocator(loaded, &before, now).status(now);

@@ -261,9 +261,10 @@ function drawMap(peers, shown) {
 
 function drawContainers({ containers, unanswered, has_key }) {
   const maxRows = 200;
-  show("#containers", containers.slice(0, maxRows).map(({ namespace, name, node, address, isolated }) => {
+  show("#containers", containers.slice(0, maxRows).map(({ namespace, name, node, address, networks, isolated }) => {
+    const memberships = networks?.map((network) => network.name + (network.is_internal ? " (internal)" : "")).join(", ") ?? "-";
     const isolation = isolated ? isolated.join(", ") || "no" : "unknown";
-    return html("tr", {}, [namespace ?? "-", name, node, address, isolation].map((text) => html("td", {}, text)));
+    return html("tr", {}, [namespace ?? "-", name, node, address, memberships, isolation].map((text) => html("td", {}, text)));
   }));
   const silent = unanswered.slice(0, 10).map(({ node }) => node).join(", ");
   show("#containers-help", withCode(join([
