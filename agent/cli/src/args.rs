@@ -162,6 +162,10 @@ pub(super) enum Action {
     DnsLookup {
         /// The name, such as web or web.weave.local
         name: String,
+
+        /// Ask as this container of this node, whose namespace and networks decide what it finds
+        #[arg(long, value_name = "CONTAINER")]
+        from: Option<String>,
     },
 
     /// Print the options that let a container find others by name

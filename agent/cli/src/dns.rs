@@ -37,11 +37,23 @@ const NO_CONTAINER: &str = "weave:extern";
 
 const NO_DNS_MESSAGE: &str = "this agent has no DNS: it runs in Kubernetes, or with --no-dns";
 
-/// Prints the addresses of a name, one per line. As in Weave Net, an unknown name is no failure.
-pub(super) fn lookup(agent: &AgentClient, name: &str, terminal: &mut Terminal<'_>) -> CommandResult {
+/// Prints the addresses of a name, one per line. As in Weave Net, an unknown name is no failure. `from` is
+/// the container that asks, in place of the node.
+pub(super) fn lookup(
+    agent: &AgentClient,
+    name: &str,
+    from: Option<&str>,
+    terminal: &mut Terminal<'_>,
+) -> CommandResult {
     let server = DnsServer::request(agent)?.ok_or_else(|| CommandError::failed(NO_DNS_MESSAGE))?;
     let name = &host_or_text(name);
-    let addresses = find_addresses(agent, &server, name)?;
+    let addresses = match from {
+        Some(container) => {
+            let client = local_address(agent, container)?;
+            agent.dns(DnsRequest::Lookup { client, name: name.clone() })?.found
+        }
+        None => find_addresses(agent, &server, name)?,
+    };
     if addresses.is_empty() {
         writeln!(terminal.err, "note: {name:?} has no address")?;
     }
@@ -49,6 +61,19 @@ pub(super) fn lookup(agent: &AgentClient, name: &str, terminal: &mut Terminal<'_
         writeln!(terminal.out, "{address}")?;
     }
     Ok(())
+}
+
+/// Returns an address of a container or workload of this node.
+fn local_address(agent: &AgentClient, container: &str) -> CommandResult<IpAddr> {
+    let status = &agent.status()?;
+    let resolver = Resolver::new(agent, status);
+    let local = resolver.replicas(container)?.into_iter().find(|replica| replica.peer == status.name);
+    local.map(|replica| replica.allocation.address).ok_or_else(|| {
+        let message = format!(
+            "no container {container:?} has an address on this node: `weave ps` lists those that have"
+        );
+        resolver.not_local_error(message, container)
+    })
 }
 
 /// Returns the addresses of a DNS name, or of the containers with another kind of name.

@@ -310,7 +310,7 @@ fn perform(
         Action::Hide(args) => expose::hide(&agent, &args, terminal),
         Action::DnsAdd(args) => dns::add(&agent, &args, &run_dir),
         Action::DnsRemove(args) => dns::remove(&agent, &args, &run_dir, terminal),
-        Action::DnsLookup { name } => dns::lookup(&agent, &name, terminal),
+        Action::DnsLookup { name, from } => dns::lookup(&agent, &name, from.as_deref(), terminal),
         Action::DnsArgs => dns::print_args(&agent, terminal),
         Action::ResolvConf { change } => dns::change_resolv_conf(change),
         Action::ChangeSecret(args) => change_secret::run(&agent, &args, terminal),

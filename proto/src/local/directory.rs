@@ -15,6 +15,13 @@ pub enum DnsRequest {
     Settings,
     /// Also returns the names of all nodes.
     List,
+    /// Also returns the addresses that a container of this node would get for a name.
+    Lookup {
+        /// The container's address.
+        client: IpAddr,
+        /// The name, with or without the domain.
+        name: String,
+    },
     /// Adds every selected address to every selected name.
     Add(NameSelection),
     /// Removes these addresses of these names. An empty list stands for all.
@@ -45,6 +52,9 @@ pub struct DnsStatus {
     pub address: Option<IpAddr>,
     /// The names, for [`DnsRequest::List`].
     pub names: Vec<NameStatus>,
+    /// The result of [`DnsRequest::Lookup`].
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub found: Vec<IpAddr>,
 }
 
 /// One address of a name.

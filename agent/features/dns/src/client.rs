@@ -130,6 +130,15 @@ pub(crate) async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io:
 /// # Errors
 /// Returns an error if the name is invalid, or the server does not answer or reports a failure.
 pub async fn lookup(server: IpAddr, name: &str) -> io::Result<Vec<IpAddr>> {
+    let server = (server, PORT).into();
+    lookup_with(name, |request| async move { exchange(server, &request, Transport::Tcp).await }).await
+}
+
+/// Like [`lookup`], but `ask` returns the response to each encoded query.
+pub(crate) async fn lookup_with<F: Future<Output = io::Result<Vec<u8>>>>(
+    name: &str,
+    ask: impl Fn(Vec<u8>) -> F,
+) -> io::Result<Vec<IpAddr>> {
     let labels = name.strip_suffix('.').unwrap_or(name).split('.');
     let name = Name::from_labels(labels.map(str::as_bytes))
         .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
@@ -137,8 +146,7 @@ pub async fn lookup(server: IpAddr, name: &str) -> io::Result<Vec<IpAddr>> {
     let mut addresses = Vec::new();
     for kind in [RecordType::A, RecordType::AAAA] {
         let request = query(name.clone(), kind)?;
-        let answer =
-            timeout(LOOKUP_TIMEOUT, exchange((server, PORT).into(), &request, Transport::Tcp)).await??;
+        let answer = timeout(LOOKUP_TIMEOUT, ask(request)).await??;
         let answer = Message::from_vec(&answer).map_err(io::Error::other)?;
         let code = answer.metadata.response_code;
         if !matches!(code, ResponseCode::NoError | ResponseCode::NXDomain) {

@@ -28,7 +28,7 @@ use weave_proto::{Cidr, PeerName};
 use weave_reporting::notes::{Notes, ProblemKind};
 
 use self::sockets::{bind, bind_warning};
-use crate::client::Transport;
+use crate::client::{Transport, lookup_with};
 use crate::forwarder::Forwarder;
 use crate::liveness::{LastReplies, live_peers};
 use crate::message::encode;
@@ -145,6 +145,18 @@ impl Server {
             replies.retain(|peer, _| directory.contains_key(peer));
             replies.insert(peer, Instant::now());
         });
+    }
+
+    /// Returns the addresses that a client of this node would get for a name.
+    ///
+    /// # Errors
+    /// Returns an error if the name is invalid, or the client would get a failure.
+    pub async fn look_up_as(&self, client: IpAddr, name: &str) -> std::io::Result<Vec<IpAddr>> {
+        let ask = |bytes: Vec<u8>| async move {
+            let request = Message::from_vec(&bytes).map_err(std::io::Error::other)?;
+            Ok(self.answer_later(&request, &bytes, client, Transport::Tcp).await)
+        };
+        lookup_with(name, ask).await
     }
 
     fn live_listings<'a>(&self, directory: &'a Directory) -> Vec<&'a Listing> {

@@ -291,6 +291,7 @@ impl Control for FakeAgent {
             entry("web", [10, 32, 0, 3], Some("b71e05c9aa42")),
         ];
         Ok(DnsStatus {
+            found: Vec::new(),
             unchanged: false,
             domain: Some("weave.local".to_owned()),
             address: status.node.address,

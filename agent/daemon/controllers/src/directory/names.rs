@@ -19,7 +19,7 @@ impl DirectoryAdapter {
         let Some(dns) = &self.dns else {
             return match request {
                 DnsRequest::Settings | DnsRequest::List => Ok(DnsStatus::default()),
-                DnsRequest::Add(_) | DnsRequest::Remove(_) => {
+                DnsRequest::Lookup { .. } | DnsRequest::Add(_) | DnsRequest::Remove(_) => {
                     let message = "this agent has no DNS: it runs in Kubernetes, or with --no-dns";
                     Err(Failure::new(FailureCode::Refused, message))
                 }
@@ -30,6 +30,12 @@ impl DirectoryAdapter {
         match request {
             DnsRequest::Settings => Ok(settings),
             DnsRequest::List => Ok(DnsStatus { names: all_names(&dns.server), ..settings }),
+            DnsRequest::Lookup { client, name } => match dns.server.look_up_as(client, &name).await {
+                Ok(found) => Ok(DnsStatus { found, ..settings }),
+                Err(error) => {
+                    Err(Failure::new(FailureCode::Refused, format!("cannot look up {name:?}: {error}")))
+                }
+            },
             DnsRequest::Add(selection) => {
                 add_names(&dns.names, selection, addresses).await?;
                 dns.save_names().await?;
