@@ -8,7 +8,7 @@ use kube::ResourceExt;
 use kube::runtime::watcher::Config;
 use tokio::time::{sleep, timeout};
 use weave_policy::v1::{Namespace, Pod};
-use weave_policy::{Change, Labels, PodPool, Pods, Update};
+use weave_policy::{Change, Labels, LostSandboxes, PodPool, Pods, Update};
 
 use super::sinks::SelectedSink;
 use super::{PolicyFeed, SELECTED_KINDS, Source};
@@ -61,8 +61,9 @@ impl PolicyFeed<'_> {
         // memory. Starting without them only costs that saving.
         let known = self.engine.read(|compiler| compiler.cluster().pods.clone()).await.unwrap_or_default();
         let mut pool = PodPool::default();
+        let mut lost_sandboxes = LostSandboxes::default();
         let trim = |object: &Pod, known: &Pods| {
-            let pod = weave_policy::Pod::from(object);
+            let pod = lost_sandboxes.convert(object);
             let previous = known.get(&pod.object_name());
             let pod = pool.share(pod, previous);
             (pod.object_name(), pod)

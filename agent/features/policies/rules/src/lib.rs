@@ -29,6 +29,7 @@ mod domain;
 mod evaluate;
 mod fields;
 mod labels;
+mod lost_sandboxes;
 mod model;
 mod network_policy;
 pub mod nftables;
@@ -54,6 +55,7 @@ pub use evaluate::{
     restricts_port,
 };
 pub use labels::Labels;
+pub use lost_sandboxes::LostSandboxes;
 pub use model::{
     Action, Change, ClusterState, Direction, Endpoint, IpBlock, NamedPort, Node, ObjectName, Peer, Pod,
     PodPool, PodSelector, PodUid, Pods, Policy, PortMatch, Rule, Separation, Snapshot, Tier, Update,

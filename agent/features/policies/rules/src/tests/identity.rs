@@ -145,3 +145,27 @@ fn change_of_a_pod_affects_only_its_addresses() {
     report(&mut compiler, pod("x", "b", "10.1.0.2"));
     assert_eq!(compiler.take_affected(), crate::Affected::All);
 }
+
+#[test]
+fn early_condition_does_not_revive_the_former_address() {
+    let version = |has_sandbox: &str, address: Ipv4Addr, container: &str| -> crate::v1::Pod {
+        yaml(&format!(
+            "{{metadata: {{namespace: x, name: b, labels: {{pod: b}}}}, status: {{podIP: {address}, \
+             containerStatuses: [{{containerID: {container}}}], \
+             conditions: [{{type: PodReadyToStartContainers, status: '{has_sandbox}'}}]}}}}"
+        ))
+    };
+    // The new sandbox has another address, or gets the same again.
+    for (address, container) in [(UNUSED, "first"), (CLIENT, "second")] {
+        let (mut compiler, mut lost) = (node_of_server(), crate::LostSandboxes::default());
+        report(&mut compiler, lost.convert(&version("False", CLIENT, "first")));
+        compiler.announce(address, ObjectName::new("x", "b"));
+        for _ in 0..2 {
+            report(&mut compiler, lost.convert(&version("True", CLIENT, "first")));
+            assert!(admits(&mut compiler, address));
+            assert_eq!(admits(&mut compiler, CLIENT), address == CLIENT);
+        }
+        let started = lost.convert(&version("True", address, container));
+        assert_eq!(*started.addresses, [std::net::IpAddr::from(address)]);
+    }
+}
