@@ -86,7 +86,8 @@ impl Containers<'_> {
         let (lost, unnamed): (Vec<_>, Vec<_>) =
             lacking.partition(|it| it.attached.networks.iter().any(Network::is_lost));
         let names = |list: Vec<&LocalContainer>| {
-            first_of(&Vec::from_iter(list.into_iter().map(LocalContainer::name)))
+            // A container has one entry per network.
+            first_of(&Vec::from_iter(BTreeSet::from_iter(list.into_iter().map(LocalContainer::name))))
         };
         let mut warnings = Vec::new();
         if let Some(names) = names(lost) {
@@ -96,7 +97,8 @@ impl Containers<'_> {
         }
         if let Some(names) = names(self.local.values().filter(|it| it.attached.has_lost_file).collect()) {
             warnings.push(format!(
-                "containers have lost any published ports with their files in cni/records: {names}; restart them"
+                "containers have lost any published ports, and with Docker all networks but one, because their files in \
+                 cni/records are gone or damaged: {names}; restart them"
             ));
         }
         if let Some(names) = names(unnamed) {
