@@ -112,7 +112,8 @@ fn check_reload(lab: &Lab, host: &Host, client: &Netns) -> Result<()> {
     let _without_rules = flow.exchange();
     host.signal(Signal::CONT)?;
     eventually("the flow gets replies", || flow.exchange())?;
-    eventually("the rules are back", || host.ns()?.run("nft list chain inet weave out_of_overlay").map(drop))
+    // This table returns last.
+    eventually("the rules are back", || host.ns()?.run("nft list table inet weave_gates").map(drop))
 }
 
 fn check_taken_ports(lab: &Lab, first: &Netns, pod: &Netns) -> Result<()> {
