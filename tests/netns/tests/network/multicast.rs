@@ -553,6 +553,7 @@ fn enforce(hosts: &[Arc<Host>], pods: &[&Pod], policies: [(&str, Value); 5]) -> 
     let host = &hosts[0];
     host.stop_agent()?;
     std::fs::write(host.data_dir().join("network-policies.json"), serde_json::to_vec(&cluster)?)?;
+    std::fs::write(host.data_dir().join("routes.json"), "[]")?;
     let mut options = AgentOptions::with_peers(&[&hosts[1]]).secret(SECRET).flag(MULTICAST);
     options.flags.extend(kubernetes_flags(host, "https://127.0.0.1:6443")?);
     host.launch(&options)?;

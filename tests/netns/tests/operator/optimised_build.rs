@@ -65,6 +65,7 @@ impl Scene {
         host.ns()?.run("iptables -P FORWARD DROP")?;
         // Without an API server, the agent enforces the policies that it has saved.
         std::fs::write(host.data_dir().join("network-policies.json"), serde_json::to_vec(&cluster)?)?;
+        std::fs::write(host.data_dir().join("routes.json"), "[]")?;
         let mut options = encrypted(AgentOptions::with_peers(&[&hosts[1]]));
         options.flags.extend(kubernetes_flags(host, "https://127.0.0.1:6443")?);
         options.wrapper = wrapper.iter().map(|word| (*word).to_owned()).collect();
