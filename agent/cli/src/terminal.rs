@@ -4,7 +4,6 @@ use std::io::{self, IsTerminal, Write};
 
 use clap::Args;
 use serde::Serialize;
-use weave_proto::text::one_line;
 use weave_status::render::{Table, clean_lines};
 
 use super::error::{CommandError, CommandResult};
@@ -109,10 +108,10 @@ impl Terminal<'_> {
         if is_confirmed { Ok(()) } else { Err(CommandError::failed("nothing was changed")) }
     }
 
-    /// Prints each text as a note on standard error. It may have names from users, which must not start a line.
+    /// Prints each text as a note on standard error.
     pub(super) fn print_notes(&mut self, notes: impl IntoIterator<Item = impl AsRef<str>>) {
         for note in notes {
-            self.print_message(&format!("note: {}", one_line(note.as_ref())));
+            self.print_message(&format!("note: {}", note.as_ref()));
         }
     }
 
