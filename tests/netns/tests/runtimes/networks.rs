@@ -217,7 +217,7 @@ fn networks_of_podman_separate_containers_without_its_api() {
         Client::new(&web.ns, a)?.wait("api.weave.local", &[api.address.ip()])?;
         Client::new(&web.ns, a)?.wait("db.weave.local", &NOBODY)?;
         wait_output(a, "dns-lookup api --from web", &[&api.address.ip().to_string()])?;
-        wait_output(a, "dns-lookup db --from web", &["has no address"])?;
+        wait_output(a, "dns-lookup db.weave.local --from web", &["has no address"])?;
         wait_output(a, "dns-lookup db --from api", &["is on the node b"])?;
         wait_output(a, "ps --all", &["NETWORKS", " back(internal)", " front,back(internal)", " weave"])?;
         wait_output(a, "ps --json db", &[r#""name": "back""#, r#""is_internal": true"#])?;
