@@ -448,8 +448,9 @@ fn long_health_follows_a_live_restore_and_a_survived_stop_signal() {
     run_in_lab(|lab| {
         let mut scene = Scene::new(lab, &[])?;
         scene.docker.stop_daemon("TERM")?;
-        let configure = r#"echo '{"live-restore": true}' > /etc/docker/daemon.json"#;
-        scene.docker.userland().run("env", &["sh", "-c", configure])?;
+        let settings = lab.scratch().join("daemon.json");
+        std::fs::write(&settings, r#"{"live-restore": true}"#)?;
+        scene.docker.run(&format!("cp {} /etc/docker", settings.display()))?;
         scene.docker.start_daemon()?;
         scene.docker.run(&format!("{CREATE} weave"))?;
         let options = "--detach --network weave --network-alias api --stop-signal SIGUSR1 --stop-timeout 10";
