@@ -29,6 +29,11 @@ const CACHE_BYTES: usize = 1024 * 1024;
 pub(super) const REDB_VERSION: u8 = 3;
 /// Where the two commit slots in redb's header have the file format, in bytes.
 pub(super) const REDB_VERSION_OFFSETS: [usize; 2] = [64, 192];
+/// Where redb's header has its flags, and the flag by which it trusts the last commit without a check.
+const REDB_FLAGS_OFFSET: u64 = 9;
+const REDB_TWO_PHASE_COMMIT: u8 = 4;
+/// The progress that redb's repair reports first after it has found the last commit intact.
+const REDB_PROGRESS_IF_INTACT: f64 = 0.6;
 /// Only root may read the identity.
 const FILE_MODE: u32 = 0o600;
 const DIR_MODE: u32 = 0o700;
@@ -205,7 +210,9 @@ struct CheckedCopy {
 /// Opens a copy of the file in memory and checks all checksums. This takes about 10 ms for the few megabytes
 /// of a node.
 fn check(path: &Path) -> Result<CheckedCopy, StoreError> {
-    let backend = copy_to_memory(path)?;
+    let bytes = read(path)?;
+    check_trusted_commit(path, &bytes)?;
+    let backend = copy_to_memory(path, &bytes)?;
 
     // redb calls the repair callback if the file was not closed properly. In that case it verifies the
     // checksums itself.
@@ -226,8 +233,31 @@ fn check(path: &Path) -> Result<CheckedCopy, StoreError> {
     Ok(CheckedCopy { database, was_left_open })
 }
 
-/// Reads the file into memory. Refuses the files that redb would misjudge.
-fn copy_to_memory(path: &Path) -> Result<InMemoryBackend, StoreError> {
+/// Checks the last commit if redb would load it unchecked, and panic at a damaged page. Without that flag, redb begins a
+/// repair, whose first step is the check.
+fn check_trusted_commit(path: &Path, bytes: &[u8]) -> Result<(), StoreError> {
+    let flags = bytes.get(REDB_FLAGS_OFFSET as usize).filter(|&flags| flags & REDB_TWO_PHASE_COMMIT != 0);
+    let Some(flags) = flags else { return Ok(()) };
+    let backend = copy_to_memory(path, bytes)?;
+    backend
+        .write(REDB_FLAGS_OFFSET, &[flags & !REDB_TWO_PHASE_COMMIT])
+        .map_err(|error| StoreError::unusable(path, error))?;
+
+    let mut builder = builder();
+    builder.set_repair_callback(|session| {
+        if session.progress() > 0.0 && session.progress() < REDB_PROGRESS_IF_INTACT {
+            session.abort();
+        }
+    });
+    match builder.create_with_backend(backend) {
+        Ok(_) => Ok(()),
+        Err(DatabaseError::RepairAborted) => Err(StoreError::damaged(path, "a checksum is wrong")),
+        Err(error) => Err(StoreError::damaged(path, error)),
+    }
+}
+
+/// Reads the file. Refuses the files that redb would misjudge.
+fn read(path: &Path) -> Result<Vec<u8>, StoreError> {
     let bytes = std::fs::read(path).map_err(|error| StoreError::unusable(path, error))?;
     // redb would turn an empty file into a new store. But `create` never leaves an empty file, so the content
     // was lost.
@@ -242,10 +272,13 @@ fn copy_to_memory(path: &Path) -> Result<InMemoryBackend, StoreError> {
             supported: REDB_VERSION.into(),
         });
     }
+    Ok(bytes)
+}
 
+fn copy_to_memory(path: &Path, bytes: &[u8]) -> Result<InMemoryBackend, StoreError> {
     let copy = InMemoryBackend::new();
     copy.set_len(bytes.len() as u64)
-        .and_then(|()| copy.write(0, &bytes))
+        .and_then(|()| copy.write(0, bytes))
         .map_err(|error| StoreError::unusable(path, error))?;
     Ok(copy)
 }
