@@ -34,7 +34,7 @@ use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep_until};
 use weave_kernel::Netlink;
 use weave_os::sync::lock;
-use weave_policy::{Change, ClusterState, Compiler, Update};
+use weave_policy::{Change, ClusterState, Compiler, Update, Withheld};
 use weave_proto::local::status::PolicyStatus;
 use weave_proto::peer::PodAddress;
 use weave_proto::{Cidr, Names};
@@ -135,7 +135,12 @@ impl PolicyEngine {
         let (saved, cluster) = SavedState::open(data_dir, &notes);
         // Only an agent without Kubernetes sets `container_ranges`. If the node has joined a cluster since
         // the last run, nothing would ever replace the saved ones.
-        let cluster = cluster.map(|saved| ClusterState { container_ranges: None, separation: None, ..saved });
+        let cluster = cluster.map(|saved| ClusterState {
+            container_ranges: None,
+            separation: None,
+            withheld: Withheld::new(),
+            ..saved
+        });
         let now = Instant::now();
 
         let table = PolicyTable::open(inputs.policy_need.clone())?;
@@ -194,8 +199,9 @@ impl PolicyEngine {
         self.has_api_server = false;
     }
 
-    const fn needs_table(&self) -> bool {
-        self.expects_policies || self.compiler.cluster().separation.is_some()
+    fn needs_table(&self) -> bool {
+        let cluster = self.compiler.cluster();
+        self.expects_policies || cluster.separation.is_some() || !cluster.withheld.is_empty()
     }
 
     /// Applies the policies to multicast between the pods of `range`, too. Until they are known, the kernel
@@ -281,7 +287,8 @@ impl PolicyEngine {
                     self.update_attached_at(pod.address);
                 }
             }
-            Request::ChangedContainers { pods, separation, names, removed, reply } => {
+            Request::ChangedContainers { pods, separation, withheld, names, removed, reply } => {
+                self.update(Change::Withheld(withheld));
                 self.update(Change::Separation(separation.map(|it| *it)));
                 for name in removed.pods.into_iter().filter(|name| !pods.contains_key(name)) {
                     self.update(Change::Pods(Update::One(name, None)));

@@ -14,7 +14,7 @@ use crate::model::{
     Action, ClusterState, Direction, Endpoint, NamedPort, Peer, Pod, Policy, PortMatch, Rule, Tier,
 };
 use crate::ports::Protocol;
-use crate::separation::{Separated, separated};
+use crate::separation::{Separated, is_withheld, separated};
 
 /// A new connection. Its addresses are those after a Service address is translated, and before the source is
 /// masqueraded.
@@ -220,6 +220,9 @@ pub fn decide<'a>(
 ) -> Decision<'a> {
     if direction == Direction::Ingress && connection.is_from_own_node() {
         return Decision::OwnNode;
+    }
+    if is_withheld(cluster, direction, connection.source, connection.destination) {
+        return Decision::Separated(Separated::ReusedAddress);
     }
 
     let isolating: Vec<_> =

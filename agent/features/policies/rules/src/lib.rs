@@ -59,7 +59,7 @@ pub use lost_sandboxes::LostSandboxes;
 pub use model::{
     Action, Change, ClusterState, Direction, Endpoint, IpBlock, NamedPort, Node, ObjectName, Peer, Pod,
     PodPool, PodSelector, PodUid, Pods, Policy, PortMatch, Rule, Separation, Snapshot, Tier, Update,
-    WorkloadRef,
+    Withheld, WorkloadRef,
 };
 pub use node_peers::{BINDINGS_NAMESPACE, HOST_NAME_LABEL, NODES_NAMESPACE, NodeNaming, PEER_LABEL};
 pub use objects::OVERLAY_ANNOTATION;

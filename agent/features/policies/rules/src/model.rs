@@ -95,7 +95,14 @@ pub struct ClusterState {
     /// `None` in Kubernetes, and while all containers are in the network `weave`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub separation: Option<Separation>,
+    /// Empty in Kubernetes.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub withheld: Withheld,
 }
+
+/// The reused addresses of this node, each with the ranges of the nodes that may still take it for its former container.
+/// No connection passes between the two, whatever the policies say.
+pub type Withheld = BTreeMap<IpAddr, BTreeSet<IpBlock>>;
 
 /// A pod.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -249,7 +256,7 @@ impl Node {
 impl ClusterState {
     /// Returns whether there are neither policies nor networks to separate.
     pub fn allows_everything(&self) -> bool {
-        self.policies.is_empty() && self.separation.is_none()
+        self.policies.is_empty() && self.separation.is_none() && self.withheld.is_empty()
     }
 
     /// Returns whether the selector matches the pod.

@@ -23,6 +23,8 @@ pub enum Separated {
     UnknownSource,
     /// The source has only these internal networks, and the destination is in none of them.
     Internal(BTreeSet<String>),
+    /// See [`Withheld`](crate::Withheld).
+    ReusedAddress,
 }
 
 impl Separated {
@@ -32,6 +34,7 @@ impl Separated {
             Self::OtherNetworks { .. } => "separate networks",
             Self::UnknownSource => "unknown networks of a new container",
             Self::Internal(_) => "an internal network",
+            Self::ReusedAddress => "a reused address",
         }
     }
 
@@ -44,6 +47,7 @@ impl Separated {
             Self::UnknownSource => {
                 "If a container has that address, check that its agent runs and is connected."
             }
+            Self::ReusedAddress => "It is allowed when the agents of both nodes run and are connected.",
             Self::Internal(_) => {
                 "To allow it, connect the source to a further network, or accept it in an egress policy of the source."
             }
@@ -63,9 +67,25 @@ impl fmt::Display for Separated {
                 list(destination)
             ),
             Self::UnknownSource => f.write_str("no networks are known for the source"),
+            Self::ReusedAddress => {
+                f.write_str("the other node may still take this address for an earlier container")
+            }
             Self::Internal(names) => write!(f, "the source has only internal networks: {}", list(names)),
         }
     }
+}
+
+/// Returns whether the container that this direction concerns has an address that is withheld from the other end.
+pub(crate) fn is_withheld(
+    cluster: &ClusterState,
+    direction: Direction,
+    source: Endpoint<'_>,
+    destination: Endpoint<'_>,
+) -> bool {
+    let (own, other) =
+        if direction == Direction::Egress { (source, destination) } else { (destination, source) };
+    let ranges = own.address.and_then(|address| cluster.withheld.get(&address));
+    ranges.is_some_and(|ranges| ranges.iter().any(|range| range.contains(other.address)))
 }
 
 /// Returns why the networks forbid a connection in one direction. `None` if they allow it.

@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout_at};
 use weave_os::sync::lock;
 use weave_policy::{
     ClusterState, Compiler, DomainName, ObjectName, Pod, ReportedResolution, Resolution, Resolutions,
-    Separation,
+    Separation, Withheld,
 };
 use weave_proto::Ipv6Range;
 use weave_proto::local::cni::PodPort;
@@ -94,6 +94,7 @@ pub(super) enum Request {
     ChangedContainers {
         pods: BTreeMap<ObjectName, Arc<Pod>>,
         separation: Option<Box<Separation>>,
+        withheld: Withheld,
         names: ContainerNames,
         removed: RemovedContainers,
         reply: oneshot::Sender<Result<(), EnforceError>>,
@@ -163,7 +164,7 @@ impl PolicyHandle {
         reply.unwrap_or(Err(EnforceError::Stopping))
     }
 
-    /// Like [`Self::set_containers`], but changes only these pods and ports, and the separation of networks.
+    /// Like [`Self::set_containers`], but changes only these pods and ports, the separation of networks and the withheld addresses.
     ///
     /// # Errors
     /// Returns the same errors.
@@ -173,9 +174,9 @@ impl PolicyHandle {
         names: ContainerNames,
         removed: RemovedContainers,
     ) -> Result<(), EnforceError> {
-        let (pods, separation) = (cluster.pods, cluster.separation.map(Box::new));
+        let (pods, separation, withheld) = (cluster.pods, cluster.separation.map(Box::new), cluster.withheld);
         let reply = self
-            .request(|reply| Request::ChangedContainers { pods, separation, names, removed, reply })
+            .request(|reply| Request::ChangedContainers { pods, separation, withheld, names, removed, reply })
             .await;
         reply.unwrap_or(Err(EnforceError::Stopping))
     }

@@ -119,6 +119,22 @@ impl Chains {
         self.add_chain(direction, rules)
     }
 
+    /// Adds the chain that denies the `ranges` to a [withheld](crate::Withheld) address, and returns its name. Other
+    /// connections continue in the chain `next`.
+    pub(super) fn add_withheld(
+        &mut self,
+        direction: Direction,
+        ranges: BTreeSet<IpBlock>,
+        next: Option<String>,
+    ) -> String {
+        let conditions = vec![Condition::PeerAndPort(self.add_set(SetKey::Blocks(ranges)))];
+        let mut rules = vec![ChainRule { conditions, verdict: ChainVerdict::Deny }];
+        rules.extend(
+            next.map(|chain| ChainRule { conditions: Vec::new(), verdict: ChainVerdict::Goto(chain) }),
+        );
+        self.add_chain(direction, rules)
+    }
+
     /// Adds the chain for a pod whose labels are not known yet, although policies may apply to it.
     pub(super) fn add_isolation(&mut self, direction: Direction) -> String {
         self.add_chain(direction, vec![ChainRule { conditions: Vec::new(), verdict: ChainVerdict::Deny }])

@@ -12,13 +12,14 @@ use ipnetwork::IpNetwork;
 use super::sets::{PodIndex, SetKey, ipv4};
 use super::{Affected, Compiler};
 use crate::labels::Labels;
-use crate::model::{Change, Node, ObjectName, Pod, Pods, Policy, PolicyKind, Separation, Update};
+use crate::model::{Change, Node, ObjectName, Pod, Pods, Policy, PolicyKind, Separation, Update, Withheld};
 
 impl Compiler {
     /// Applies a change that the API server reports. Returns whether anything has changed.
     pub fn update(&mut self, change: Change) -> bool {
-        // These two note the affected addresses themselves.
-        let is_about_addresses = matches!(change, Change::Pods(Update::One(..)) | Change::Separation(_));
+        // These note the affected addresses themselves.
+        let is_about_addresses =
+            matches!(change, Change::Pods(Update::One(..)) | Change::Separation(_) | Change::Withheld(_));
         let is_changed = match change {
             Change::Pods(Update::One(name, pod)) => self.set_pod(name, pod),
             Change::Pods(Update::All(pods)) => self.set_pods(pods),
@@ -37,6 +38,7 @@ impl Compiler {
             Change::Resolvers(resolvers) => self.set_resolvers(resolvers),
             Change::ContainerRanges(ranges) => self.set_container_ranges(ranges),
             Change::Separation(separation) => self.set_separation(separation),
+            Change::Withheld(withheld) => self.set_withheld(withheld),
         };
         if is_changed && !is_about_addresses {
             self.affected = Affected::All;
@@ -80,6 +82,15 @@ impl Compiler {
             None => self.outdate_all(),
         }
         true
+    }
+
+    fn set_withheld(&mut self, withheld: Withheld) -> bool {
+        let old = std::mem::replace(&mut self.cluster.withheld, withheld);
+        let new = &self.cluster.withheld;
+        let changed = old.keys().chain(new.keys()).filter(|address| old.get(address) != new.get(address));
+        let changed = Vec::from_iter(changed.copied());
+        changed.iter().copied().filter_map(ipv4).for_each(|address| self.update_address(address));
+        !changed.is_empty()
     }
 
     fn set_pods(&mut self, pods: Pods) -> bool {

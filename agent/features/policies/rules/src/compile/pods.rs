@@ -34,6 +34,19 @@ impl<'a> PodCompiler<'a> {
     /// restricts it.
     pub(super) fn compile(&mut self, address: Ipv4Addr, direction: Direction) -> Option<String> {
         let name = self.addresses.attached_pod(address)?;
+        let chain = self.compile_policies(name, address, direction);
+        match self.cluster.withheld.get(&address.into()) {
+            Some(ranges) => Some(self.chains.add_withheld(direction, ranges.clone(), chain)),
+            None => chain,
+        }
+    }
+
+    fn compile_policies(
+        &mut self,
+        name: &ObjectName,
+        address: Ipv4Addr,
+        direction: Direction,
+    ) -> Option<String> {
         // The pod is unknown, or the sandbox may belong to an unknown successor. Without labels, any policy
         // might apply to it.
         let Some(pod) = self.addresses.running_pod(address, self.cluster) else {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use ipnetwork::IpNetwork;
 
-use super::{ClusterState, Node, ObjectName, Pod, Policy, PolicyKind, Separation};
+use super::{ClusterState, Node, ObjectName, Pod, Policy, PolicyKind, Separation, Withheld};
 use crate::labels::Labels;
 
 /// A change that the API server reports.
@@ -30,6 +30,8 @@ pub enum Change {
     ContainerRanges(Option<BTreeSet<IpNetwork>>),
     /// All of [`ClusterState::separation`].
     Separation(Option<Separation>),
+    /// All of [`ClusterState::withheld`].
+    Withheld(Withheld),
 }
 
 /// A change of the objects of one kind.
@@ -44,13 +46,14 @@ pub enum Update<K, V> {
 impl Change {
     /// Returns the changes that replace all objects by those of `cluster`. They leave out
     /// [`ClusterState::sandbox_uids`], which come from this node's container runtime.
-    pub fn replacing_all(cluster: ClusterState) -> [Self; 8] {
+    pub fn replacing_all(cluster: ClusterState) -> [Self; 9] {
         let (cluster_wide, namespaced) = cluster
             .policies
             .into_iter()
             .partition(|(name, _)| PolicyKind::of(name) == PolicyKind::ClusterWide);
         [
             Self::Separation(cluster.separation),
+            Self::Withheld(cluster.withheld),
             Self::Pods(Update::All(cluster.pods)),
             Self::Namespaces(Update::All(cluster.namespaces)),
             Self::Nodes(Update::All(cluster.nodes)),

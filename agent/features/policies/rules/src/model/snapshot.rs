@@ -7,7 +7,7 @@ use std::sync::Arc;
 use ipnetwork::IpNetwork;
 use serde::{Serialize, Serializer};
 
-use super::{ClusterState, Node, ObjectName, Pod, Policy, Separation};
+use super::{ClusterState, Node, ObjectName, Pod, Policy, Separation, Withheld};
 use crate::labels::Labels;
 
 /// A [`ClusterState`] whose pods are a list, which takes a quarter of the memory of a map. It is serialised
@@ -28,6 +28,8 @@ pub struct Snapshot {
     container_ranges: Option<BTreeSet<IpNetwork>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     separation: Option<Separation>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    withheld: Withheld,
 }
 
 impl Snapshot {
@@ -53,6 +55,7 @@ impl From<&ClusterState> for Snapshot {
             resolvers,
             container_ranges,
             separation,
+            withheld,
         } = cluster;
         Self {
             pods: pods.values().cloned().collect(),
@@ -63,6 +66,7 @@ impl From<&ClusterState> for Snapshot {
             resolvers: resolvers.clone(),
             container_ranges: container_ranges.clone(),
             separation: separation.clone(),
+            withheld: withheld.clone(),
         }
     }
 }
@@ -78,8 +82,19 @@ impl From<Snapshot> for ClusterState {
             resolvers,
             container_ranges,
             separation,
+            withheld,
         } = snapshot;
         let pods = pods.into_iter().map(|pod| (pod.object_name(), pod)).collect();
-        Self { pods, namespaces, nodes, policies, sandbox_uids, resolvers, container_ranges, separation }
+        Self {
+            pods,
+            namespaces,
+            nodes,
+            policies,
+            sandbox_uids,
+            resolvers,
+            container_ranges,
+            separation,
+            withheld,
+        }
     }
 }

@@ -137,3 +137,29 @@ fn container_without_labels_changes_only_its_own_rules() {
         }
     }
 }
+
+#[test]
+fn withheld_address_exchanges_nothing_with_its_ranges_whatever_the_policies_allow() {
+    let mut cluster = nine_pods();
+    restrict(&mut cluster, "{ingress: [{}]}");
+    let mut compiler = Compiler::new(cluster);
+    compiler.set_attached([([10, 1, 0, 1].into(), ObjectName::new("x", "a"))].into());
+    let mut passes = |withheld: &[&str]| {
+        let ranges = withheld.iter().map(|cidr| IpBlock { cidr: cidr.parse().unwrap(), except: Vec::new() });
+        let withheld = ranges.map(|range| ([10, 1, 0, 1].into(), [range].into()));
+        compiler.update(Change::Withheld(withheld.collect()));
+        [(1, 2), (2, 1), (1, 3), (3, 1)].map(|(from, to)| {
+            let [source, destination] = [from, to].map(|node| [10, node, 0, 1].into());
+            let packet = Packet { source, destination, protocol: Protocol::Tcp, port: 80 };
+            let is_accepted = compiler.compile().allows_translated(&packet, destination, &[]);
+            assert_eq!(
+                is_allowed(compiler.cluster(), &format!("{source} {destination} TCP 80")),
+                is_accepted
+            );
+            is_accepted
+        })
+    };
+    assert_eq!(passes(&[]), [true; 4]);
+    assert_eq!(passes(&["10.2.0.0/16"]), [false, false, true, true]);
+    assert_eq!(passes(&[]), [true; 4]);
+}
