@@ -13,6 +13,9 @@ use crate::result::CniResult;
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 
+/// The interface of the first network of a container.
+const FIRST_INTERFACE: &str = "eth0";
+
 /// The output of `setup`.
 #[derive(Debug, Serialize)]
 pub(super) struct StatusBlock {
@@ -40,6 +43,7 @@ impl StatusBlock {
     pub(super) fn new(name: &str, network: &Network, result: CniResult) -> Self {
         // A device of the node may have the same name. The result lists the pod's interface after those.
         let pod_end = result.interfaces.into_iter().rfind(|interface| interface.name == name);
+        let node = result.ips.iter().filter_map(|ip| ip.gateway).find(IpAddr::is_ipv4);
         let interface = InterfaceStatus {
             mac_address: pod_end.map(|interface| interface.mac),
             subnets: result
@@ -52,6 +56,11 @@ impl StatusBlock {
         // podman prefers a network's server even to `podman run --dns`. So a network with `--disable-dns`
         // names none.
         let mut dns = if network.has_agent_dns() { result.dns } else { Dns::default() };
+        // When a container leaves a network, podman removes that one's server even if the others name it too. So further
+        // networks name the agent by the node's address.
+        if let (Some(node), [server]) = (node.filter(|_| name != FIRST_INTERFACE), &mut dns.nameservers[..]) {
+            *server = node.to_string();
+        }
         // podman drops the host's search domains if a network has its own.
         if !dns.search.is_empty() {
             append_host_domains(&mut dns.search);
