@@ -263,7 +263,7 @@ rpm: build ## build the rpm for this machine in target
 # The Debian packages for the image are kept outside the clone.
 RELEASE_PACKAGES ?= $(HOME)/.cache/weave-release
 ARM64 := aarch64-unknown-linux-gnu
-PURE_CRATES := proto ipam members nftables paths policy policy-advice probes control-plane sessions sleeve topology
+PURE_CRATES := proto container-records ipam members nftables paths policy policy-advice probes control-plane sessions sleeve topology
 
 release: prerequisites ## build the files of a release for amd64 and arm64 in target/dist: docs/development/releasing.md
 	deploy/release/build.sh target/dist $(RELEASE_PACKAGES)

@@ -6,8 +6,8 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use weave_cni::log::warn;
+use weave_proto::labels::{ContainerLabels, parse_label};
 use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode};
-use weave_proto::peer::labels::{ContainerLabels, parse_label};
 
 /// The operation that the runtime requests in CNI_COMMAND.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -70,9 +70,8 @@ pub const MAX_REFUSAL_TEXT: usize = 1000;
 const KIB: usize = 1024;
 const MIB: usize = 1024 * KIB;
 
-/// The largest payload of all kinds: the allocator's state of 4 MiB inside a [`Message::Directed`]. It also
-/// limits what bincode reads.
-const MAX_PAYLOAD: usize = 4 * MIB + KIB;
+/// The largest payload of all kinds, that of [`Message::Containers`]. It also limits what bincode reads.
+const MAX_PAYLOAD: usize = 8 * MIB;
 
 /// The reason why a message cannot be encoded. It is always a fault of this program.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

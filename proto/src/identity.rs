@@ -1,20 +1,17 @@
 //! The *identities* of containers: their namespaces, workloads, names and labels.
 //!
-//! The agent of a container's node derives the identity from what the runtime knows, and lists it as a
-//! [`LabelledContainer`]. An [`IdentityTable`] has those of the whole mesh.
-
-use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
-use std::sync::Arc;
+//! The agent of a container's node derives the identity from what the runtime knows, and puts it into the
+//! container's [record](crate::containers).
 
 use serde::{Deserialize, Serialize};
 
-use crate::ipv6::to_ipv4;
-use crate::networks::Membership;
-use crate::peer::directory::Listing;
-use crate::peer::labels::{ContainerLabels, LabelledContainer, NodeLabels};
+use crate::labels::{ContainerLabels, MAX_NAME_LEN, is_name_character, is_valid_label, is_valid_namespace};
 use crate::text::one_line;
-use crate::{Ipv6Range, PeerName};
+
+/// The most labels of a container. Images have up to about 25, and a reverse proxy may need a hundred.
+pub const MAX_LABELS: usize = 256;
+/// The most bytes that the labels of a container take as JSON.
+pub const MAX_LABEL_BYTES: usize = 24 * 1024;
 
 /// The namespace of a container that names none.
 pub const DEFAULT_NAMESPACE: &str = "default";
@@ -26,6 +23,19 @@ pub const NOMAD_JOB: &str = "com.hashicorp.nomad.job_id";
 pub const NOMAD_GROUP: &str = "com.hashicorp.nomad.task_group_name";
 /// The label with a container's namespace of Nomad.
 pub const NOMAD_NAMESPACE: &str = "com.hashicorp.nomad.namespace";
+
+/// What network policies know of a container.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Identity {
+    /// See [`is_valid_namespace`].
+    pub namespace: String,
+    /// Up to [`MAX_NAME_LEN`] characters for which [`is_name_character`] holds. Several containers can have
+    /// one name.
+    pub name: String,
+    /// The labels that selectors see, within [`MAX_LABELS`] and [`MAX_LABEL_BYTES`].
+    #[serde(default, skip_serializing_if = "ContainerLabels::is_empty")]
+    pub labels: ContainerLabels,
+}
 
 /// The names by which DNS, network policies, the flow log and the commands know a container or a pod.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -67,7 +77,17 @@ impl<'a> From<&'a ContainerLabels> for Workload<'a> {
     }
 }
 
-impl LabelledContainer {
+impl Identity {
+    /// Returns whether all fields are within their limits.
+    pub fn is_valid(&self) -> bool {
+        is_valid_namespace(&self.namespace)
+            && (1..=MAX_NAME_LEN).contains(&self.name.len())
+            && self.name.chars().all(is_name_character)
+            && self.labels.iter().all(|(key, value)| is_valid_label(key, value))
+            && self.labels.len() <= MAX_LABELS
+            && serde_json::to_vec(&self.labels).is_ok_and(|json| json.len() <= MAX_LABEL_BYTES)
+    }
+
     /// Returns the name of the container's workload: see [`ContainerIdentity::workload`].
     pub fn workload_name(&self) -> String {
         match Workload::from(&self.labels) {
@@ -92,8 +112,8 @@ impl LabelledContainer {
     }
 }
 
-impl From<&LabelledContainer> for ContainerIdentity {
-    fn from(container: &LabelledContainer) -> Self {
+impl From<&Identity> for ContainerIdentity {
+    fn from(container: &Identity) -> Self {
         Self {
             namespace: container.namespace.clone(),
             workload: container.workload_name(),
@@ -113,106 +133,4 @@ pub fn nomad_workload(job: &str, group: &str) -> String {
 
 const fn to_dns_character(character: char) -> char {
     if character.is_ascii_alphanumeric() { character.to_ascii_lowercase() } else { '-' }
-}
-
-/// What is known about the container at an address.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Identified<'a> {
-    /// The container has this identity.
-    Known(&'a LabelledContainer),
-    /// The identity is expected in a moment: the agent is starting, or is asking the runtime of a container
-    /// of this node.
-    Pending,
-    /// No container has the address, its runtime does not answer, or its node does not list it.
-    Unknown,
-}
-
-/// A container of another node. It refers to that node's listing, so that the labels are in memory only once.
-#[derive(Debug, Clone, Eq)]
-struct ListedContainer {
-    listing: Arc<Listing<NodeLabels>>,
-    /// The container's position in the listing.
-    index: usize,
-}
-
-/// Compares only the container and its peer. A new version of the listing alone is no change.
-impl PartialEq for ListedContainer {
-    fn eq(&self, other: &Self) -> bool {
-        self.listing.owner == other.listing.owner && self.get() == other.get()
-    }
-}
-
-impl ListedContainer {
-    fn get(&self) -> Option<&LabelledContainer> {
-        self.listing.entries.containers.get(self.index)
-    }
-}
-
-/// The identities of all containers of the mesh, by address. The default answers [`Identified::Unknown`] for
-/// every address.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct IdentityTable {
-    /// True until the agent has read its containers for the first time.
-    pub is_starting: bool,
-    /// The range that maps the IPv6 address of a container to its IPv4 address. `None` without IPv6.
-    pub ipv6: Option<Ipv6Range>,
-    /// The containers of this node by their IPv4 addresses. `None` while the identity is pending.
-    pub local: BTreeMap<IpAddr, Option<LabelledContainer>>,
-    remote: BTreeMap<IpAddr, ListedContainer>,
-    /// The labels with the networks of the containers that have no identity, on any node.
-    pub unlabelled: BTreeMap<IpAddr, ContainerLabels>,
-    /// The other peers that list the networks of all their containers.
-    pub separating_peers: BTreeSet<PeerName>,
-}
-
-impl IdentityTable {
-    /// Returns what is known about an address of either family.
-    pub fn of(&self, address: IpAddr) -> Identified<'_> {
-        let address = to_ipv4(self.ipv6, address);
-        if let Some(local) = self.local.get(&address) {
-            return local.as_ref().map_or(Identified::Pending, Identified::Known);
-        }
-        match self.remote.get(&address).and_then(ListedContainer::get) {
-            Some(container) => Identified::Known(container),
-            None if self.is_starting => Identified::Pending,
-            None => Identified::Unknown,
-        }
-    }
-
-    /// Returns the namespace of the container at an address, if it is known.
-    pub fn namespace_of(&self, address: IpAddr) -> Option<&str> {
-        if let Identified::Known(container) = self.of(address) { Some(&container.namespace) } else { None }
-    }
-
-    /// Returns the networks of the container at an address. `None` if its node has not listed it.
-    pub fn networks_of(&self, address: IpAddr) -> Option<Membership<'_>> {
-        match self.of(address) {
-            Identified::Known(container) => Some(Membership::from(&container.labels)),
-            Identified::Pending | Identified::Unknown => {
-                self.unlabelled.get(&to_ipv4(self.ipv6, address)).map(Membership::from)
-            }
-        }
-    }
-
-    /// Adds the containers of another peer's listing whose addresses that peer owns. A member must not give
-    /// an identity to the containers of another.
-    pub fn add_listing(&mut self, listing: &Arc<Listing<NodeLabels>>, is_owned: impl Fn(IpAddr) -> bool) {
-        for (index, container) in listing.entries.containers.iter().enumerate() {
-            let unlabelled = container.unlabelled_address();
-            let address = unlabelled.unwrap_or(container.address).into();
-            if !is_owned(address) {
-                continue;
-            }
-            if unlabelled.is_some() {
-                self.unlabelled.insert(address, container.labels.clone());
-            } else {
-                self.remote.insert(address, ListedContainer { listing: Arc::clone(listing), index });
-            }
-        }
-    }
-
-    /// Returns the containers of the other nodes, each with its peer.
-    pub fn remote(&self) -> impl Iterator<Item = (PeerName, &LabelledContainer)> {
-        self.remote.values().filter_map(|listed| Some((listed.listing.owner, listed.get()?)))
-    }
 }

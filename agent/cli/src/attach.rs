@@ -12,9 +12,9 @@ use std::path::Path;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use weave_cni_server::ATTACHED_INTERFACE;
+use weave_proto::labels::parse_label;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::local::status::AllocationStatus;
-use weave_proto::peer::labels::parse_label;
 
 use self::attachments::{Attachments, key_of, select};
 use super::address::{self, AddressArg, AddressChoice};

@@ -15,9 +15,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use weave_cni::netns::{NetnsError, PodNetns};
+use weave_proto::labels::ContainerLabels;
 use weave_proto::local::cni::{CniError, mac_to_text};
 use weave_proto::local::status::{AllocationStatus, Status};
-use weave_proto::peer::labels::ContainerLabels;
 use weave_status::containers;
 use weave_status::render::clean_lines;
 

@@ -4,7 +4,7 @@
 //! container ID of the CNI call.
 
 use weave_proto::identity::{NOMAD_GROUP, NOMAD_JOB, NOMAD_NAMESPACE, nomad_workload};
-use weave_proto::peer::labels::MAX_VALUE_LEN;
+use weave_proto::labels::MAX_VALUE_LEN;
 
 use super::Environment;
 

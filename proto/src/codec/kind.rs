@@ -68,7 +68,7 @@ kinds! {
     // `MAX_DONATIONS` of 135 bytes take 2.1 MiB. 1,100 removals with all signatures fit into the rest.
     Ipam = 6, "ipam", 4 * MIB;
     // The answer to a request for addresses contains the giver's whole `Ipam` state.
-    Directed = 7, "directed", MAX_PAYLOAD;
+    Directed = 7, "directed", 4 * MIB + KIB;
     Terms = 8, "terms", SMALL;
     Offer = 10, "offer", SMALL;
     Routed = 11, "routed", MAX_ROUTED_BODY + 32;
@@ -101,6 +101,8 @@ kinds! {
     Reachability = 34, "reachability", SMALL;
     // `MAX_REPORTS` take 102 KiB if all are as long as possible.
     Exits = 35, "exits", 256 * KIB;
+    // `MAX_DETAIL_BYTES`, `MAX_NAMES`, and a full bridge whose networks have the longest names take 7.7 MiB.
+    Containers = 36, "containers", MAX_PAYLOAD;
 }
 
 impl Kind {

@@ -36,6 +36,7 @@ pub(super) fn validate(message: &Message) -> Result<(), DecodeError> {
         Message::Query(query) => check_query(&query.body.step),
         Message::Directory(message) => check_listing(Kind::Directory, message),
         Message::Labels(message) => check_listing(Kind::Labels, message),
+        Message::Containers(message) => check_listing(Kind::Containers, message),
         Message::Settings(message) => check_listing(Kind::Settings, message),
         Message::Exits(message) => check_listing(Kind::Exits, message),
         Message::Members(MembersMessage::Inventory(inventory)) => {
@@ -71,9 +72,15 @@ fn check_advertisements(advertisements: &[Advertisement]) -> Result<(), DecodeEr
 }
 
 fn check_listing(kind: Kind, message: &DirectoryMessage<impl Content>) -> Result<(), DecodeError> {
-    if let DirectoryMessage::Listing(listing) = message
-        && !listing.entries.is_valid()
-    {
+    let is_valid = match message {
+        DirectoryMessage::Listing(listing) => listing.entries.is_valid(),
+        DirectoryMessage::Changes(changes) => changes.listing.entries.added.is_valid(),
+        DirectoryMessage::News(_)
+        | DirectoryMessage::Request(_)
+        | DirectoryMessage::Summary(_)
+        | DirectoryMessage::ChangesRequest(_) => true,
+    };
+    if !is_valid {
         return Err(DecodeError::Malformed {
             kind,
             reason: "a listing has invalid or too many entries".to_owned(),

@@ -77,6 +77,7 @@ pub(super) fn halves(message: &Message) -> Option<(Message, Message)> {
         | Message::VxlanSource(_)
         | Message::Directory(_)
         | Message::Labels(_)
+        | Message::Containers(_)
         | Message::Settings(_)
         | Message::Exits(_)
         | Message::PodAddresses(_)

@@ -11,6 +11,7 @@
 mod attachment_key;
 mod error;
 mod host_ports;
+mod interface;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -19,11 +20,13 @@ use serde::{Deserialize, Serialize};
 
 pub use self::attachment_key::AttachmentKey;
 pub use self::error::{CniError, ErrorCode};
-pub use self::host_ports::{HostPorts, MapPorts, PortMapping, PortProtocol};
+pub use self::host_ports::{HostPorts, MapPorts};
+pub use self::interface::{InterfaceFile, Runtime, StoredInterface};
 use crate::Cidr;
+use crate::labels::ContainerLabels;
 pub use crate::name::{mac_from_text, mac_to_text};
 use crate::networks::Network;
-use crate::peer::labels::ContainerLabels;
+pub use crate::port_mapping::{PortMapping, PortProtocol};
 
 /// The version of this protocol. It is increased when an old agent could misread a new request.
 pub const PROTOCOL: u32 = 1;
@@ -130,7 +133,7 @@ pub struct Describe {
 pub struct ContainerDescription {
     /// `None` if the container has only an ID.
     pub name: Option<String>,
-    /// The labels as the runtime has them. They may exceed the limits in [`crate::peer::labels`].
+    /// The labels as the runtime has them. They may exceed the limits in [`crate::identity`].
     pub labels: ContainerLabels,
     /// The keys of those labels that the container's image has too, with the same value.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]

@@ -1,8 +1,8 @@
-//! The directory: the DNS names and the multicast groups of all nodes.
+//! Directories, and the first of them, which has the multicast groups of all nodes.
 //!
 //! Each peer signs one [`Listing`] with its own entries. The other peers keep the newest one, and pass it on
-//! unchanged. The [labels of containers](super::labels), the [settings](super::settings) and the uplinks of
-//! [exit nodes](super::exits) are further directories, whose listings have another [`Content`].
+//! unchanged. The [containers](super::containers), the [labels](super::labels), the [settings](super::settings) and the
+//! uplinks of [exit nodes](super::exits) are further directories, whose listings have another [`Content`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,30 +13,56 @@ use serde::{Deserialize, Serialize};
 
 use super::ownership::Signature;
 use super::{GossipVersion, VersionStamp};
+use crate::labels::{CONTAINER_LEN, is_valid_name};
 use crate::{PeerName, PeerUid};
 
 /// The most names in a listing: four for each port of a full bridge.
 pub const MAX_NAMES: usize = 4096;
 /// The most multicast groups in a listing.
 pub const MAX_GROUPS: usize = 1024;
-/// The longest name without the domain, in bytes. With the longest domain, it still fits into a DNS message.
-pub const MAX_NAME_LEN: usize = 127;
-/// The longest label of a name in bytes (RFC 1035).
-const MAX_LABEL_LEN: usize = 63;
-/// The longest prefix of a container's ID in an entry, in bytes: the short ID that Docker and podman show.
-pub const CONTAINER_LEN: usize = 12;
 
 /// What the listings of a directory contain.
 pub trait Content: Default + Clone + PartialEq + Serialize {
     /// The beginning of the signed text. With it, the signature of a listing is not valid in another
     /// directory.
     const PURPOSE: &str;
+    /// Whether peers send [`Changes`] in this directory.
+    const HAS_DIFFERENCES: bool = false;
 
     /// Returns the number of entries, by which peers limit the memory of a directory.
     fn count(&self) -> usize;
 
     /// Returns whether the entries are valid, and within the limits.
     fn is_valid(&self) -> bool;
+
+    /// Returns what leads from `base` to these entries. By default, that is all of them.
+    fn difference_from(&self, _base: &Self) -> Difference<Self> {
+        Difference { removed: Vec::new(), added: self.clone() }
+    }
+
+    /// Returns the entries to which a result of [`Self::difference_from`] leads from these.
+    #[must_use]
+    fn with_difference(&self, difference: Difference<Self>) -> Self {
+        difference.added
+    }
+}
+
+/// How the entries of a listing differ from those of an earlier one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Difference<C> {
+    /// The positions of the earlier entries that are gone, in ascending order.
+    pub removed: Vec<u32>,
+    /// The new entries.
+    pub added: C,
+}
+
+/// A listing, for a receiver that has an earlier one of its owner.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Changes<C> {
+    /// The version of the earlier listing.
+    pub base: VersionStamp,
+    /// Its signature covers all entries, not only the new ones.
+    pub listing: Listing<Difference<C>>,
 }
 
 /// A message about a directory.
@@ -50,6 +76,10 @@ pub enum DirectoryMessage<C = Entries> {
     Request(Vec<PeerName>),
     /// The wrapping sum of [`VersionStamp::hash`] over the sender's listings of reachable peers.
     Summary(u64),
+    /// The listing of one peer. A receiver that lacks its base takes it for news.
+    Changes(Box<Changes<C>>),
+    /// Requests the listings that follow these. The reply may have only their changes.
+    ChangesRequest(Vec<VersionStamp>),
 }
 
 /// The entries of one peer, with its signature.
@@ -69,7 +99,8 @@ pub struct Listing<C = Entries> {
 /// What a peer lists.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entries {
-    /// The names in ascending order, at most [`MAX_NAMES`].
+    /// The names in ascending order, at most [`MAX_NAMES`]. Only for peers that lack
+    /// [`Features::RECORDS`](super::Features::RECORDS).
     pub names: Vec<NameEntry>,
     /// The groups that its pods have joined, at most [`MAX_GROUPS`]. `None` if the peer has no multicast.
     pub groups: Option<BTreeSet<IpAddr>>,
@@ -99,17 +130,6 @@ pub struct ListedPeer<C = Entries> {
     pub unreachable_since: Option<Instant>,
 }
 
-/// Returns whether a name consists of labels with letters in lower case, digits, `-` and `_`, and is not too
-/// long.
-pub fn is_valid_name(name: &str) -> bool {
-    name.len() <= MAX_NAME_LEN && name.split('.').all(is_valid_dns_label)
-}
-
-fn is_valid_dns_label(label: &str) -> bool {
-    (1..=MAX_LABEL_LEN).contains(&label.len())
-        && label.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_'))
-}
-
 fn are_valid_groups(groups: &BTreeSet<IpAddr>) -> bool {
     groups.len() <= MAX_GROUPS && groups.iter().all(IpAddr::is_multicast)
 }
@@ -125,13 +145,16 @@ impl<C> Listing<C> {
     pub const fn stamp(&self) -> VersionStamp {
         VersionStamp { name: self.owner, uid: self.uid, version: self.version }
     }
-}
 
-impl Entries {
-    /// Returns the entries with this name. It relies on the order of `names`, which `is_valid` checks.
-    pub fn named<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a NameEntry> {
-        let first = self.names.partition_point(|entry| entry.name.as_str() < name);
-        self.names.iter().skip(first).take_while(move |entry| entry.name == name)
+    /// Returns this listing with its entries in another form.
+    pub const fn with_entries<D>(&self, entries: D) -> Listing<D> {
+        Listing {
+            owner: self.owner,
+            uid: self.uid,
+            version: self.version,
+            entries,
+            signature: self.signature,
+        }
     }
 }
 

@@ -14,6 +14,7 @@
 
 pub mod check;
 pub mod checkpoint;
+pub mod containers;
 pub mod directory;
 pub mod exits;
 pub mod flows;
@@ -105,9 +106,9 @@ pub enum Message {
     /// New transfers of addresses between peers. The list also has the earlier donations that the involved
     /// peers have made since the last [`checkpoint`].
     Donations(Vec<ipam::Donation>),
-    /// The names and multicast groups of peers.
+    /// The multicast groups of peers.
     Directory(DirectoryMessage),
-    /// The labels of the peers' containers, and the peers' TCP ports.
+    /// The peers' policies, extra addresses and TCP ports.
     Labels(DirectoryMessage<labels::NodeLabels>),
     /// The peers' DNS domains and IPv6 ranges.
     Settings(DirectoryMessage<settings::ListedSettings>),
@@ -120,6 +121,8 @@ pub enum Message {
     Admission(AdmissionMessage),
     /// How a peer can be reached. It is always sent inside [`Message::Routed`].
     Reachability(Reachability),
+    /// The records of the peers' containers.
+    Containers(DirectoryMessage<containers::ContainerListing>),
 }
 
 /// The exchange by which a machine outside a Kubernetes cluster learns that it may use new addresses

@@ -25,6 +25,7 @@ use super::flows::FlowFilter;
 use super::ownership::Signature;
 use super::trace::{PacketContent, TracePacket};
 use crate::PeerName;
+use crate::containers::ListingVersion;
 use crate::failure::{Failure, FailureCode};
 
 const KIB: usize = 1024;
@@ -196,6 +197,9 @@ pub enum Query {
         /// The destination of a pod's connection.
         address: IpAddr,
     },
+    /// Requests a reply once the peer's rules are based on this listing of the asking peer's containers, or on a later
+    /// one. The answer is `null`.
+    ListingInForce(ListingVersion),
     /// Wraps another query with the asker's signature. The answer is encrypted for the asker.
     Signed(SignedQuery),
     /// A query of a later version.
@@ -232,6 +236,7 @@ impl Query {
             | Self::ClosedBridge { .. }
             | Self::Probe { .. }
             | Self::Send(_)
+            | Self::ListingInForce(_)
             | Self::Handover { .. } => KIB,
         }
     }

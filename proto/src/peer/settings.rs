@@ -5,8 +5,9 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::directory::{Content, is_valid_name};
+use super::directory::Content;
 use crate::Ipv6Range;
+use crate::labels::is_valid_name;
 
 /// The domain of the containers' names, unless the operator chooses another.
 pub const DEFAULT_DOMAIN: &str = "weave.local";

@@ -92,6 +92,8 @@ impl Features {
     /// [`Self::AUTO_ENCRYPT`] exempts no such subnet. Both need it, because a peer without a link must predict
     /// the other's decision, and loses its packets if it is wrong.
     pub const SHARED_SUBNETS: Self = Self(1 << 26);
+    /// Keeps the directory of [`containers`](super::containers), and passes it on.
+    pub const RECORDS: Self = Self(1 << 27);
 
     /// What every agent has, and sends. Peers refuse a [`Hello`](super::Hello) without these features. Only
     /// that check may test them, because a stored peer keeps the features of its last advertisement.

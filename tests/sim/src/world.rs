@@ -23,6 +23,7 @@ use weave_ipam::{Answer, Mode, Request, RequestError, RequestId};
 use weave_paths::{EncryptionPolicy, Method, ProbeReply, Transport};
 use weave_proto::codec::{Encoder, Framer};
 use weave_proto::local::cni::AttachmentKey;
+use weave_proto::peer::containers::ContainerListing;
 use weave_proto::peer::directory::{Directory, Entries, ListedPeer, Listing};
 use weave_proto::peer::labels::NodeLabels;
 use weave_proto::peer::query::MAX_ANSWER;
@@ -420,6 +421,16 @@ impl World {
     /// Gives an agent the listings of labels that its last run has saved.
     pub fn restore_labels(&mut self, node: NodeIndex, listings: Vec<Listing<NodeLabels>>) {
         self.drive(node, |control_plane, now| control_plane.restore_labels(listings, now));
+    }
+
+    /// Sets the records of an agent's containers.
+    pub fn set_containers(&mut self, node: NodeIndex, listing: ContainerListing) {
+        self.drive(node, |control_plane, now| control_plane.set_containers(listing, now));
+    }
+
+    /// Gives an agent the listings of containers that its last run has saved.
+    pub fn restore_containers(&mut self, node: NodeIndex, listings: Vec<Listing<ContainerListing>>) {
+        self.drive(node, |control_plane, now| control_plane.restore_containers(listings, now));
     }
 
     /// Sets the names and groups of an agent.

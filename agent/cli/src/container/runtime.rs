@@ -10,7 +10,7 @@ use std::process::{Command, Output, Stdio};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use weave_proto::peer::labels::ContainerLabels;
+use weave_proto::labels::ContainerLabels;
 
 use super::Container;
 use crate::error::{CommandError, CommandResult};

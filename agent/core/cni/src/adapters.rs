@@ -6,6 +6,8 @@ use std::fmt;
 use std::net::IpAddr;
 
 use weave_ipam::{Allocation, PortPlan};
+use weave_proto::containers::Declaration;
+use weave_proto::labels::ContainerLabels;
 use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode, HostPorts, PodPort};
 use weave_proto::{Cidr, Ipv6Range};
 
@@ -59,6 +61,9 @@ pub trait PortManager: Send + Sync + 'static {
 
     /// Waits a limited time until the bridge has an address. Returns [`Self::bridge_for_new_pods`].
     fn wait_for_bridge(&self) -> impl Future<Output = Result<BridgeInfo, Self::Error>> + Send;
+
+    /// Returns an error if a container with these labels must not join a network that this node has declared so.
+    fn admit(&self, declarations: &[Declaration], labels: &ContainerLabels) -> Result<(), Self::Error>;
 
     /// Writes the port's state. It is active when the method returns. Network policies know the pod by
     /// `pod_uid`.

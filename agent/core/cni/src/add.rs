@@ -43,6 +43,7 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         shim.check_connected()?;
         self.run_pending_del(&add.key).await?;
         let plan = self.plan_add(add).await?;
+        self.admit(&add.member_of.clone().unwrap_or_default(), self.cni_network_of(add), &add.labels)?;
         self.clear_earlier_attachment(&add.key).await?;
 
         let mut created = CreatedObjects::default();
@@ -219,13 +220,15 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         created: &mut CreatedObjects,
     ) -> Result<PodPort, CniError> {
         let key = &plan.add.key;
-        if let Some(description) = self.description_of(plan.add).await? {
+        let description = self.description_of(plan.add).await?;
+        let (member_of, cni_network) = (network_to_store(plan.add), self.cni_network_of(plan.add));
+        if description.is_some() || member_of.is_some() || cni_network.is_some() {
             created.may_have_file = true;
-            self.store_description(key, description).await?;
-        }
-        if let Some(network) = network_to_store(plan.add) {
-            created.may_have_file = true;
-            self.store_network(key, network).await?;
+            let only_description =
+                || Attachment::new(key.clone(), self.now(), AttachmentKind::DescriptionOnly);
+            let earlier = self.read_attachment(key).await.unwrap_or_else(only_description);
+            let description = description.or(earlier.description);
+            self.write_attachment(Attachment { description, member_of, cni_network, ..earlier }).await?;
         }
 
         let Some(given) = &plan.add.given else {
@@ -239,11 +242,11 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         let port = port.at(given.address);
         created.may_have_file = true;
         let earlier = self.read_attachment(key).await;
-        let (description, member_of) =
-            earlier.map(|file| (file.description, file.member_of)).unwrap_or_default();
+        let (description, member_of, cni_network) =
+            earlier.map(|file| (file.description, file.member_of, file.cni_network)).unwrap_or_default();
         let kind = AttachmentKind::ExternalPod { network: plan.add.network.clone(), port: port.clone() };
         let attachment = Attachment::new(key.clone(), plan.add.begun.clone(), kind);
-        self.write_attachment(Attachment { description, member_of, ..attachment }).await?;
+        self.write_attachment(Attachment { description, member_of, cni_network, ..attachment }).await?;
         Ok(port)
     }
 }

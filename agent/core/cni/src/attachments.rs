@@ -14,7 +14,6 @@ use serde::{Deserialize, Serialize};
 use weave_proto::local::cni::{AttachmentKey, BootTime, ContainerDescription, HostPorts, PodPort};
 use weave_proto::networks::Network;
 
-use self::files::Attachments;
 pub use self::files::{AttachmentFiles, FileError};
 use super::docker_names::{self, has_endpoint_id, is_endpoint};
 
@@ -33,6 +32,8 @@ pub struct Attachment {
     pub(crate) host_ports: Option<HostPorts>,
     /// The network of Docker or podman. `None` for other runtimes, and in the files of releases before 0.7.0.
     pub(crate) member_of: Option<Network>,
+    /// The name of the CNI configuration by which a container of a host has joined the network `weave`.
+    pub(crate) cni_network: Option<String>,
     /// Whether this replaces a lost file. The runtime reports names, labels and networks again, but no host ports.
     pub(crate) is_replacement: bool,
 }
@@ -75,7 +76,16 @@ pub(crate) struct JoinedEndpoint {
 
 impl Attachment {
     pub(crate) const fn new(key: AttachmentKey, begun: BootTime, kind: AttachmentKind) -> Self {
-        Self { key, begun, kind, description: None, host_ports: None, member_of: None, is_replacement: false }
+        Self {
+            key,
+            begun,
+            kind,
+            description: None,
+            host_ports: None,
+            member_of: None,
+            cni_network: None,
+            is_replacement: false,
+        }
     }
 
     /// Returns the port of a pod whose address another IPAM plugin assigned.
@@ -143,12 +153,7 @@ impl Attachment {
         })
     }
 
-    /// Returns whether this endpoint has used the interface of another one, which is gone.
-    fn has_lost_interface(&self, all: &Attachments) -> bool {
-        self.lacks_own_interface() && self.shared_interface(all.values()).is_none()
-    }
-
-    fn lacks_own_interface(&self) -> bool {
+    pub(crate) fn lacks_own_interface(&self) -> bool {
         self.joined().is_some_and(|joined| !joined.has_interface)
     }
 }
@@ -171,6 +176,8 @@ struct StoredAttachment {
     host_ports: Option<HostPorts>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     member_of: Option<Network>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    cni_network: Option<String>,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     is_replacement: bool,
 }
@@ -204,6 +211,7 @@ impl From<StoredAttachment> for Attachment {
             joined,
             host_ports,
             member_of,
+            cni_network,
             is_replacement,
         } = stored;
         // Only an external pod has its port in the file. A description has no network and has joined nothing.
@@ -214,7 +222,7 @@ impl From<StoredAttachment> for Attachment {
             None if is_endpoint(&key) => AttachmentKind::Endpoint(Endpoint { has_ipv6, joined }),
             None => AttachmentKind::AddressOnly { network },
         };
-        Self { key, begun, kind, description, host_ports, member_of, is_replacement }
+        Self { key, begun, kind, description, host_ports, member_of, cni_network, is_replacement }
     }
 }
 
@@ -230,6 +238,7 @@ impl From<Attachment> for StoredAttachment {
             description: attachment.description,
             host_ports: attachment.host_ports,
             member_of: attachment.member_of,
+            cni_network: attachment.cni_network,
             is_replacement: attachment.is_replacement,
         }
     }
@@ -242,14 +251,13 @@ impl AttachmentFiles {
         self.inspect(|all| all.values().filter_map(|attachment| attachment.external_port()).collect())
     }
 
-    /// Returns whether an endpoint has used the interface of another one, which is gone.
-    pub(crate) fn has_lost_interface(&self, key: &AttachmentKey) -> bool {
-        self.inspect(|all| all.get(key).is_some_and(|attachment| attachment.has_lost_interface(all)))
-    }
-
-    /// Returns what all attachments of one container have in common. The key of an endpoint does not name its container.
-    pub fn container_id(&self, key: &AttachmentKey) -> String {
-        self.inspect(|all| all.get(key).and_then(|file| file.sandbox()).unwrap_or(&key.container).to_owned())
+    /// Returns whether a CNI runtime has attached another interface of the container.
+    pub(crate) fn has_other_cni_interface(&self, key: &AttachmentKey) -> bool {
+        let first = AttachmentKey { container: key.container.clone(), interface: String::new() };
+        self.inspect(|all| {
+            let mut own = all.range(first..).take_while(|(other, _)| other.container == key.container);
+            own.any(|(other, file)| other != key && file.cni_network.is_some())
+        })
     }
 
     /// Returns the addresses that the firewall must translate. A container of Docker has one interface for all

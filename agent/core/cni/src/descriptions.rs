@@ -4,102 +4,41 @@
 //! A CNI runtime and `weave attach` pass the description with the ADD. Docker and podman do not, so the agent
 //! asks them when the container has started. A description is in the attachment's file, and ends with it.
 
-use std::collections::BTreeMap;
-
-use weave_proto::local::cni::{Add, AttachmentKey, CniError, ContainerDescription, ErrorCode, PodPort};
-use weave_proto::networks::Network;
+use weave_proto::local::cni::{
+    Add, AttachmentKey, CniError, ContainerDescription, ErrorCode, InterfaceFile, PodPort, Runtime,
+    StoredInterface,
+};
 
 use super::attachments::{Attachment, AttachmentFiles, AttachmentKind, FileError};
-use super::docker_names::{endpoint_id, is_endpoint};
+use super::docker_names::is_endpoint;
 use super::{AddressAllocator, Cni, PortManager, is_attached_interface};
 
 /// The number of hexadecimal digits in the ID of a container of podman.
 const PODMAN_ID_LEN: usize = 64;
 
-/// One interface of a container of this node.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct AttachedContainer {
-    /// The container and its interface.
-    pub key: AttachmentKey,
-    /// Its port on the bridge.
-    pub port: PodPort,
-    /// `None` until Docker or podman has reported it, and for a pod without labels.
-    pub description: Option<ContainerDescription>,
-    /// True if Docker has removed the interface that this endpoint shared with another network.
-    pub has_lost_interface: bool,
-    /// The container's networks, first that of this interface. Empty if they are unknown.
-    pub networks: Vec<Network>,
-    /// True if no file has the networks, so that the runtime must be asked for them.
-    pub has_assumed_networks: bool,
-    /// True if Docker or podman has attached it, and its file was lost or damaged since.
-    pub has_lost_file: bool,
-}
-
-/// What has attached a container.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Runtime {
-    /// Docker, which must be asked for the description.
-    Docker,
-    /// podman, which must be asked, too.
-    Podman,
-    /// Another runtime or `weave attach`, which pass the description with the ADD.
-    Other,
-}
-
-impl AttachedContainer {
-    /// Returns the attachments that have a port on the bridge. `attachments` must have all those of their containers, each
-    /// with the port that the allocator has. An ADD writes the file before it stores the address, so the description is
-    /// not older than that port.
-    pub fn read(files: &AttachmentFiles, attachments: Vec<(AttachmentKey, Option<PodPort>)>) -> Vec<Self> {
-        let mut containers = Vec::new();
-        let mut their_files = Vec::new();
-        for (key, allocated) in attachments {
-            let file = files.get(&key);
-            let Some(port) = file.as_ref().and_then(Attachment::external_port).or(allocated) else {
-                continue;
-            };
-            let description = file.as_ref().and_then(|file| file.description.clone());
-            let has_lost_interface = files.has_lost_interface(&key);
-            let networks = Vec::new();
-            let mut container = Self {
-                key,
-                port,
-                description,
-                has_lost_interface,
-                networks,
-                has_assumed_networks: false,
-                has_lost_file: false,
-            };
-            // A recovered pod of another runtime looks like a container of podman, but may never have had a file.
-            let needs_file = container.runtime() != Runtime::Other && !container.is_recovered();
-            container.has_lost_file = needs_file && file.as_ref().is_none_or(|file| file.is_replacement);
-            containers.push(container);
-            their_files.extend(file);
-        }
-        add_networks(&mut containers, their_files.iter());
-        containers
-    }
-
-    /// Returns whether the agent has found the container only in the kernel, which has neither the path of
-    /// its network namespace nor the ID of its endpoint.
-    pub const fn is_recovered(&self) -> bool {
-        self.port.netns.is_empty()
-    }
-
-    /// Returns the ID of the container's endpoint. `None` if Docker has not attached it, or if the ID is lost.
-    pub fn docker_endpoint_id(&self) -> Option<&str> {
-        endpoint_id(&self.key, &self.port)
-    }
-
-    /// Returns what has attached the container.
-    pub fn runtime(&self) -> Runtime {
-        if is_endpoint(&self.key) {
+impl AttachmentFiles {
+    /// Returns what the node has stored about an attachment. `allocated` is the port that the allocator has. `None` if it has
+    /// no port. An ADD writes the file before it stores the address, so the file is not older than that port.
+    pub fn interface(&self, key: &AttachmentKey, allocated: Option<PodPort>) -> Option<StoredInterface> {
+        let file = self.get(key);
+        let port = file.as_ref().and_then(Attachment::external_port).or(allocated)?;
+        let runtime = if is_endpoint(key) {
             Runtime::Docker
-        } else if is_podman_container(&self.key, self.port.pod.as_deref()) {
+        } else if is_podman_container(key, port.pod.as_deref()) {
             Runtime::Podman
         } else {
             Runtime::Other
-        }
+        };
+        let file = file.map(|file| InterfaceFile {
+            sandbox: file.sandbox().map(str::to_owned),
+            shares_interface: file.lacks_own_interface(),
+            description: file.description,
+            network: file.member_of,
+            cni_network: file.cni_network,
+            ports: file.host_ports.map(|ports| ports.mappings).unwrap_or_default(),
+            is_replacement: file.is_replacement,
+        });
+        Some(StoredInterface { key: key.clone(), port, runtime, file })
     }
 }
 
@@ -110,33 +49,6 @@ pub(super) fn is_podman_container(key: &AttachmentKey, pod: Option<&str>) -> boo
         && key.container.bytes().all(|byte| byte.is_ascii_hexdigit())
         && pod.is_none()
         && !is_attached_interface(&key.interface)
-}
-
-/// Sets the networks of the containers from the files of their attachments.
-///
-/// A container has one attachment per network, but may send all its packets from one address. So each of its
-/// addresses is a member of all its networks.
-fn add_networks<'a>(containers: &mut [AttachedContainer], files: impl Iterator<Item = &'a Attachment>) {
-    let files: BTreeMap<_, _> = files.map(|file| (&file.key, file)).collect();
-    let mut by_container = BTreeMap::<String, Vec<(usize, Option<Network>)>>::new();
-    for (index, container) in containers.iter().enumerate() {
-        let file = files.get(&container.key);
-        let stored = file.and_then(|file| file.member_of.clone());
-        let network = stored.or_else(|| (container.runtime() == Runtime::Other).then(Network::default));
-        // The key of an endpoint does not name its container.
-        let id = file.and_then(|file| file.sandbox()).unwrap_or(&container.key.container);
-        by_container.entry(id.to_owned()).or_default().push((index, network));
-    }
-
-    for attachments in by_container.values() {
-        // With only some of its networks, a container would lose connections that it may have.
-        let all = attachments.iter().map(|(_, network)| network.clone()).collect::<Option<Vec<_>>>();
-        let Some(all) = all else { continue };
-        for (position, &(index, _)) in attachments.iter().enumerate() {
-            containers[index].networks.clone_from(&all);
-            containers[index].networks.swap(0, position);
-        }
-    }
 }
 
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {

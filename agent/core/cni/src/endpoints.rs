@@ -17,6 +17,7 @@ use std::sync::Arc;
 
 use weave_ipam::{Allocation, PortPlan};
 use weave_proto::Names;
+use weave_proto::labels::ContainerLabels;
 use weave_proto::local::cni::{AttachmentKey, CniError, ErrorCode, PodPort};
 use weave_proto::networks::Network;
 
@@ -121,7 +122,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         };
 
         if allocation.port.is_none() {
-            // A port without a network would be a member of all.
+            // Docker reports the labels only after the start.
+            self.admit(&network, None, &ContainerLabels::new())?;
             self.store_network(&key, network).await?;
         }
         match allocation.port {

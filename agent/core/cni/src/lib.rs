@@ -53,7 +53,7 @@ pub mod attachments;
 mod check;
 pub mod conflist;
 mod del;
-pub mod descriptions;
+mod descriptions;
 mod device;
 mod device_settings;
 mod directory;

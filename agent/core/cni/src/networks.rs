@@ -1,11 +1,13 @@
-//! Stores the network of each attachment.
+//! Checks and stores the network of each attachment.
 
+use weave_proto::containers::Declaration;
+use weave_proto::labels::ContainerLabels;
 use weave_proto::local::cni::{Add, AttachmentKey, CniError, ErrorCode};
 use weave_proto::networks::{MAX_NETWORK_LEN, Network};
 
 use super::attachments::{Attachment, AttachmentKind};
 use super::descriptions::is_podman_container;
-use super::{AddressAllocator, Cni, PortManager};
+use super::{AddressAllocator, Cni, PortManager, is_attached_interface};
 
 /// Returns the network that an ADD must store. Only a container that may be podman's needs one, because other
 /// runtimes have no choice.
@@ -15,6 +17,31 @@ pub(super) fn network_to_store(add: &Add) -> Option<Network> {
 }
 
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
+    /// Returns the name of the CNI configuration by which an ADD puts a container into the network `weave`. `None` in
+    /// Kubernetes, where all pods share one network anyway, and for a further interface of a container.
+    pub(super) fn cni_network_of(&self, add: &Add) -> Option<String> {
+        let is_of_cni =
+            self.names.is_some() && add.member_of.is_none() && !is_attached_interface(&add.key.interface);
+        let name = add.network.get(..MAX_NETWORK_LEN).unwrap_or(&add.network);
+        (is_of_cni && !name.is_empty() && !self.files.has_other_cni_interface(&add.key))
+            .then(|| name.to_owned())
+    }
+
+    /// Returns an error if a container with these labels must not join a network.
+    pub(super) fn admit(
+        &self,
+        network: &Network,
+        cni_network: Option<String>,
+        labels: &ContainerLabels,
+    ) -> Result<(), CniError> {
+        check_name(network)?;
+        let declarations =
+            Vec::from_iter([network.into()].into_iter().chain(cni_network.map(Declaration::CniNetwork)));
+        self.ports
+            .admit(&declarations, labels)
+            .map_err(|reason| CniError::new(ErrorCode::InvalidConfig, reason.to_string()))
+    }
+
     /// Sets the network of an attached container. Returns when it is separated from the others. Succeeds if the
     /// container is gone.
     ///
@@ -37,10 +64,15 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     }
 
     async fn write_network(&self, attachment: Attachment, network: Network) -> Result<(), CniError> {
-        if !(1..=MAX_NETWORK_LEN).contains(&network.name.len()) {
-            let message = format!("the name of a network must have 1 to {MAX_NETWORK_LEN} bytes");
-            return Err(CniError::new(ErrorCode::UnsupportedField, message));
-        }
+        check_name(&network)?;
         Ok(self.write_attachment(Attachment { member_of: Some(network), ..attachment }).await?)
     }
+}
+
+fn check_name(network: &Network) -> Result<(), CniError> {
+    if !(1..=MAX_NETWORK_LEN).contains(&network.name.len()) {
+        let message = format!("the name of a network must have 1 to {MAX_NETWORK_LEN} bytes");
+        return Err(CniError::new(ErrorCode::UnsupportedField, message));
+    }
+    Ok(())
 }

@@ -121,7 +121,7 @@ pub enum Output {
     /// Replace a peer's names and groups in the [`Directory`](weave_proto::peer::directory::Directory).
     /// `None` removes them.
     Listed(PeerName, Option<ListedPeer>),
-    /// The result of [`ControlPlane::remote_identities`](crate::ControlPlane::remote_identities) may have changed.
+    /// The result of [`ControlPlane::peer_containers`](crate::ControlPlane::peer_containers) may have changed.
     LabelsChanged,
     /// Replace what a peer lists as an exit node. `None` removes it.
     ExitListed(PeerName, Option<ListedPeer<ExitListing>>),

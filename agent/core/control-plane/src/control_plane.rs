@@ -6,6 +6,7 @@
 //! peer waits until `poll_output`. That method *publishes* the changes: it passes them to the overlay, and
 //! outputs the state that the kernel must have.
 
+mod containers;
 mod data_plane;
 mod directories;
 mod directory;
@@ -56,6 +57,7 @@ use weave_proto::peer::{Message, PodAddress, Refusal, RefusalCode, RoutedBody};
 use weave_proto::{Cidr, Ipv6Prefix, PeerName};
 use weave_topology::{DialId, LinkId, LinkUp, LookupError, PortState, Reason, Target, Topology};
 
+pub use self::containers::PeerContainers;
 use self::directories::Directories;
 use self::directory::Mesh;
 use self::ipam_gossip::IpamGossip;
@@ -264,9 +266,10 @@ impl ControlPlane {
         self.run_until_idle(now);
     }
 
-    /// Sets the names and groups of this node. They must be valid.
+    /// Sets the multicast groups of this node. They must be valid.
     pub fn set_entries(&mut self, entries: Entries, now: Instant) {
         self.directories.names.set_own(&mut Mesh::new(&self.topology, &mut self.outputs), entries);
+        self.update_old_listings();
         self.run_until_idle(now);
     }
 
@@ -435,6 +438,7 @@ impl ControlPlane {
 
         let has_new_outside = self.pass_outside_peers(now);
         if has_changed {
+            self.follow_older_peers();
             self.ipam.set_expected_peers(self.topology.expected_peers());
             self.ipam.handle_peers(self.reachable.all().clone(), now);
         }

@@ -31,6 +31,6 @@ mod control_plane;
 mod node;
 
 pub use api::{Config, Notice, Output, OutsideMachines, QueryId, QueryResult, SavedTrust, StoreOp};
-pub use control_plane::{ControlPlane, Question, Roster, RosterStep};
+pub use control_plane::{ControlPlane, PeerContainers, Question, Roster, RosterStep};
 pub use node::{NodeSnapshot, UnlinkedPeer};
 pub use weave_members::{MembersConfig, MembersView};

@@ -1,6 +1,6 @@
-//! Connects the DNS names and the multicast groups of this node to the mesh's directory.
+//! Connects the DNS names and the multicast groups of this node to the mesh.
 //!
-//! This file publishes the node's entries. `names` and `groups` answer the operator about them. `snapshots`
+//! This file publishes the node's groups. `names` and `groups` answer the operator about them. `snapshots`
 //! and `pings` have the tasks that keep the DNS server and multicast informed.
 
 mod groups;
@@ -14,6 +14,7 @@ use tokio::sync::{mpsc, watch};
 use weave_dns::{Domain, NameRegistry, Server, ServiceRegistry};
 use weave_event_loop::Input;
 use weave_multicast::Members;
+use weave_proto::containers::ContainerTable;
 use weave_proto::peer::directory::{Directory, Entries};
 
 pub use self::pings::ping_lost_nodes;
@@ -39,39 +40,26 @@ pub struct DnsParts {
 }
 
 impl DirectoryAdapter {
-    /// Sends the entries of this node to the event loop, whenever they change. Returns when the event loop
-    /// has ended.
-    pub async fn publish(mut self, inputs: mpsc::Sender<Input>) {
-        let mut name_changes = self.dns.as_ref().map(|dns| dns.names.subscribe());
-        let mut service_changes = self.dns.as_ref().map(|dns| dns.services.subscribe());
-        let mut health_changes = self.dns.as_ref().map(|dns| dns.services.subscribe_to_health());
+    /// Sends the groups of this node to the event loop, whenever they change. Returns when the event loop has ended.
+    pub async fn publish(mut self, inputs: mpsc::Sender<Input>, mut table: watch::Receiver<ContainerTable>) {
+        // An agent of 0.7.0 reads the names of containers in the same listing, so these must be known.
+        drop(table.wait_for(|table| !table.is_starting).await);
         loop {
             if let Some(entries) = self.current_entries()
                 && inputs.send(Input::Entries(entries)).await.is_err()
             {
                 return;
             }
-            tokio::select! {
-                () = changed(name_changes.as_mut()) => {}
-                () = changed(service_changes.as_mut()) => {}
-                () = changed(health_changes.as_mut()) => {}
-                () = changed(self.members.as_mut()) => {}
-            }
+            changed(self.members.as_mut()).await;
         }
     }
 
-    /// Returns this node's names and groups. `None` until the kernel's groups are read, because entries
-    /// without them would interrupt their traffic.
+    /// Returns this node's groups. `None` until the kernel's groups are read, because entries without them would interrupt
+    /// their traffic.
     fn current_entries(&mut self) -> Option<Entries> {
-        let mut names = Vec::new();
-        if let Some(dns) = &self.dns {
-            names = dns.names.entries();
-            dns.services.announce_in(&mut names);
-        }
-
-        let Some(members) = &mut self.members else { return Some(Entries { names, groups: None }) };
+        let Some(members) = &mut self.members else { return Some(Entries::default()) };
         let groups = members.borrow_and_update().as_ref()?.keys().copied().collect();
-        Some(Entries { names, groups: Some(groups) })
+        Some(Entries { names: Vec::new(), groups: Some(groups) })
     }
 }
 

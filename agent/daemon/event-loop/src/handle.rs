@@ -9,6 +9,7 @@ use weave_ipam::reclaim::RingSnapshot;
 use weave_ipam::{Allocation, Answer, Request};
 use weave_os::random::random_bytes;
 use weave_proto::peer::Query;
+use weave_proto::peer::containers::ContainerListing;
 use weave_proto::peer::exits::ExitListing;
 use weave_proto::peer::labels::NodeLabels;
 use weave_proto::{Cidr, PeerKey, PeerName};
@@ -66,7 +67,12 @@ impl EventLoopHandle {
         result.await.map_err(|_| EventLoopError::Stopping)
     }
 
-    /// Publishes the labels of this node's containers.
+    /// Publishes the records of this node's containers.
+    pub async fn set_containers(&self, listing: ContainerListing) -> Result<(), EventLoopError> {
+        self.send(Input::Update(Box::new(|plane, now| plane.set_containers(listing, now)))).await
+    }
+
+    /// Publishes the hash of this node's policies, its extra addresses and its TCP port.
     pub async fn set_labels(&self, labels: NodeLabels) -> Result<(), EventLoopError> {
         self.send(Input::Update(Box::new(|plane, now| plane.set_labels(labels, now)))).await
     }

@@ -88,7 +88,11 @@ impl EventLoop {
             }
 
             Output::PodAddresses(pods) => self.forward_pods(pods),
-            Output::Listed(peer, listed) => update_directory(&self.directory, peer, listed),
+            Output::Listed(peer, listed) => {
+                // An agent of 0.7.0 lists the names of its containers here.
+                self.label_changes.send_replace(());
+                update_directory(&self.directory, peer, listed);
+            }
             Output::ExitListed(peer, listed) => update_directory(&self.exit_listings, peer, listed),
             Output::LabelsChanged => self.label_changes.send_replace(()),
             Output::Lost(allocations) => log::lost(&allocations),

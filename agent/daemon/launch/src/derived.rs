@@ -121,7 +121,7 @@ fn first_split_mode(trust: &TrustPlan) -> Mode {
 /// Returns what this node's data plane supports.
 fn features(settings: &Settings, has_tun: bool) -> Features {
     let tunnels = &settings.tunnels;
-    let mut features = Features::REQUIRED.with(Features::SHARED_SUBNETS);
+    let mut features = Features::REQUIRED.with(Features::SHARED_SUBNETS).with(Features::RECORDS);
     for (has, feature) in [
         (tunnels.allows(Method::FastDp), Features::FASTDP),
         (has_tun && tunnels.allows(Method::Sleeve), Features::SLEEVE),

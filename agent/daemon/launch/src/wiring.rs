@@ -26,7 +26,7 @@ use weave_api::control::ControlSocket;
 use weave_api::http::{BindError, HttpServer, MapSource};
 use weave_cni_server::Paths;
 use weave_cni_server::attachments::AttachmentFiles;
-use weave_containers::Identities;
+use weave_containers::{ContainerUpdates, Identities, UpdateRequests};
 use weave_control_plane::{ControlPlane, NodeSnapshot};
 use weave_controllers::attachment::lost_pods;
 use weave_controllers::attachment::standing::Membership;
@@ -181,6 +181,7 @@ pub(super) async fn start(settings: &Settings, prepared: Prepared, map_source: M
         }
         let parts = ContainerParts {
             policy_sources: prepared.policy_sources,
+            policy_requests: channels.policy_requests,
             follower: FollowerParts { start, published, tunnel_error },
             dns_services: directory.dns.as_ref().map(|dns| dns.services.clone()),
         };
@@ -262,6 +263,8 @@ struct Wiring {
     /// `None` in Kubernetes, which has its own DNS.
     dns_names: Option<NameRegistry>,
     identities: Identities,
+    /// Has no receiver in Kubernetes.
+    policy_updates: ContainerUpdates,
     log_access: LogAccess,
     membership: watch::Sender<Membership>,
     /// Whether the IPv6 range of pods contains Services. Always false outside Kubernetes.
@@ -290,6 +293,7 @@ struct Channels {
     core: Core,
     mesh: MeshChannels,
     pods: PodChannels,
+    policy_requests: UpdateRequests,
     node_status: watch::Sender<NodeStatus>,
 }
 
@@ -311,7 +315,9 @@ impl Wiring {
         } else {
             Some(NameRegistry::open(&data_dir, settings.network.dns_domain.clone(), notes.clone()))
         };
-        let identities = Identities::new(settings.kubernetes.kubernetes);
+        let identities = Identities::new(identity.name(), settings.kubernetes.kubernetes);
+        let (policy_updates, policy_requests) =
+            ContainerUpdates::new("the network policies are not in force yet");
 
         let (node_status, node_reader) = watch::channel(NodeStatus::default());
         let first_status = derived::first_status(settings, identity);
@@ -368,6 +374,7 @@ impl Wiring {
             dns_names,
             log_access: LogAccess::new(identity.clone(), members.subscribe()),
             identities,
+            policy_updates,
             membership: watch::Sender::new(Membership::Confirmed),
             ipv6_overlaps_services: watch::Sender::new(false),
             old_network: watch::Sender::default(),
@@ -386,6 +393,7 @@ impl Wiring {
             mesh: MeshChannels { hello: hello_reader, loop_events: events, reports, commands, command_queue },
             pods: PodChannels { announced, new_pods },
             node_status,
+            policy_requests,
         };
         (wiring, channels)
     }

@@ -12,10 +12,10 @@ use anyhow::{Context as _, Result};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use serde_json::Value;
-use weave_dns::Health;
-use weave_proto::peer::labels::{ContainerLabels, NAMESPACE_LABEL};
+use weave_proto::containers::Health;
+use weave_proto::labels::{ContainerLabels, NAMESPACE_LABEL};
 
-use super::rules::named_namespace;
+use weave_container_records::rules::named_namespace;
 
 /// Returns the query parameter that restricts a list, or a stream of events, to the matches of `filters`.
 pub(super) fn filters_parameter(filters: &Value) -> String {

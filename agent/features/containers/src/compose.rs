@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use weave_proto::identity::COMPOSE_SERVICE;
 
 use super::api::ListedContainer;
-use super::rules::named_namespace;
+use weave_container_records::rules::named_namespace;
 
 /// Returns the service and the namespace of a container in Docker's list.
 pub(super) fn service(listed: &ListedContainer) -> Option<(&str, String)> {
@@ -39,8 +39,8 @@ mod tests {
     use serde_json::json;
 
     use super::*;
-    use crate::rules::COMPOSE_PROJECT;
     use crate::tests::parse;
+    use weave_container_records::rules::COMPOSE_PROJECT;
 
     #[test]
     fn only_two_projects_on_one_network_of_weave_are_mixed() {

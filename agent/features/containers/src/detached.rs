@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result};
 use tokio::time::sleep;
-use weave_cni_server::descriptions::Runtime;
 use weave_http_client::get_json;
+use weave_proto::local::cni::Runtime;
 use weave_proto::text::abridged;
 use weave_reporting::notes::{Notes, ProblemKind};
 
 use super::api::{ContainerState, Endpoint, ListedContainer, ListedNetwork, NetworkDriver, parse_list};
 use super::dockerd::may_ask_docker;
 use super::registry::Identities;
-use super::rules::LocalContainer;
+use weave_container_records::LocalContainer;
 
 /// The time between two checks. A container that starts or ends looks detached for a shorter time. So one
 /// check makes it a *suspect*, and only the next one causes the warning.
@@ -59,7 +59,7 @@ pub async fn watch(
 async fn wait_for_docker_departure(identities: &Identities, attached: Vec<LocalContainer>) -> Result<()> {
     let mut local = identities.local();
     let changes = identities.local_changes();
-    let of_docker = |container: &&LocalContainer| container.attached.runtime() == Runtime::Docker;
+    let of_docker = |container: &&LocalContainer| container.attached.runtime == Runtime::Docker;
     let mut known: BTreeSet<_> = attached
         .iter()
         .chain(local.borrow().values())
@@ -136,7 +136,7 @@ fn is_detached(endpoint: &Endpoint, attached: &[LocalContainer]) -> bool {
             continue;
         }
         // A newer container may have got the same address. Only the ID of Docker's endpoint can show that.
-        let has_endpoint_id = holder.runtime() != Runtime::Podman && !holder.is_recovered();
+        let has_endpoint_id = holder.runtime != Runtime::Podman && !holder.is_recovered();
         let is_same_endpoint = endpoint.id.is_some() && endpoint.id.as_deref() == holder.docker_endpoint_id();
         if !has_endpoint_id || is_same_endpoint {
             return false;

@@ -8,7 +8,7 @@
 //! events while it has endpoints.
 //!
 //! Docker's list of containers also has their published ports, their networks and their health. The task
-//! passes these on to the identities and to DNS, and keeps the warnings about Docker's containers up to date.
+//! passes these on to the records, and keeps the warnings about Docker's containers up to date.
 
 mod containers;
 mod endpoint_names;
@@ -29,9 +29,9 @@ use anyhow::{Context as _, Error, Result};
 use futures_util::future::OptionFuture;
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep_until, timeout};
-use weave_cni_server::descriptions::Runtime;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
-use weave_dns::ServiceRegistry;
+use weave_container_records::Input;
+use weave_proto::local::cni::Runtime;
 use weave_proto::networks::Network;
 use weave_reporting::notes::{Notes, ProblemKind};
 
@@ -122,7 +122,7 @@ pub struct DockerWatch<A, P> {
     pub identities: Identities,
     pub networks: DockerNetworks,
     pub images: Images,
-    pub dns_services: Option<ServiceRegistry>,
+    pub has_dns: bool,
     /// `None` if the agent must not ask Docker.
     pub socket: Option<PathBuf>,
     /// Notified at each `Join`.
@@ -139,7 +139,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
     pub async fn run(self) {
         let Some(engine) = &self.socket else {
             // No description will arrive, so nothing must wait for one.
-            self.identities.set_failing(Runtime::Docker, true);
+            self.identities.report(Input::Failing(Runtime::Docker, true));
             return std::future::pending().await;
         };
         // This cannot fail, because `self` has the sender.
@@ -178,7 +178,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
 
     /// Raises or clears the warning that Docker cannot be asked.
     fn report_failure(&self, engine: &Path, error: Option<&Error>) {
-        self.identities.set_failing(Runtime::Docker, error.is_some());
+        self.identities.report(Input::Failing(Runtime::Docker, error.is_some()));
         let warning = error.map(|error| {
             format!(
                 "containers of Docker get no DNS names: {error:#}; if Docker has another socket than {}, set --docker-api",
@@ -206,7 +206,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         }
         while events.subscription.is_none() {
             weave_os::tick::sleep(RESUBSCRIBE_INTERVAL).await;
-            if !self.identities.local.borrow().values().any(|it| it.attached.runtime() == Runtime::Docker) {
+            if !self.identities.local.borrow().values().any(|it| it.attached.runtime == Runtime::Docker) {
                 return std::future::pending().await;
             }
             if may_ask_docker_after(events.last_run) {
@@ -285,7 +285,7 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
             Some(events) => events.stopping.check(engine).await,
             None => BTreeSet::new(),
         };
-        self.report_to_dns(list, &stopping);
+        self.identities.report(Input::Health(Runtime::Docker, health_reports(list, &stopping)));
         let endpoint_ids = known.ids();
         let warning = compose::mixed_projects_warning(list, &endpoint_ids);
         self.conflicts.mixed_projects.store(warning.is_some(), Ordering::Relaxed);
@@ -313,12 +313,6 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
         self.conflicts.mixed_projects.store(false, Ordering::Relaxed);
         self.notes.set(ProblemKind::DockerSharedNetwork, None);
         self.notes.set(ProblemKind::MixedProjects, None);
-    }
-
-    /// Reports the health of the listed containers to DNS.
-    fn report_to_dns(&self, list: &[ListedContainer], stopping: &BTreeSet<String>) {
-        let Some(services) = &self.dns_services else { return };
-        services.set_health("Docker", health_reports(list, stopping));
     }
 
     /// Describes and names the endpoints of a listed container, and records their names in `known`.

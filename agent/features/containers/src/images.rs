@@ -12,13 +12,13 @@ use anyhow::{Context as _, Result};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::Mutex;
+use weave_proto::labels::ContainerLabels;
 use weave_proto::local::cni::ContainerDescription;
-use weave_proto::peer::labels::ContainerLabels;
 use weave_reporting::notes::Notes;
 use weave_state_files::data_dir::{DataFile, IMAGES, json};
 
 use crate::api::{ContainerDetails, ImageDetails, parse_object};
-use crate::rules::{concerns_namespace, named_namespace};
+use weave_container_records::rules::{concerns_namespace, named_namespace};
 
 /// Limits the file on a node that builds images all day. The oldest entry makes room.
 const MAX_IMAGES: usize = 4096;
@@ -123,10 +123,10 @@ impl Images {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
-    use weave_proto::peer::labels::NAMESPACE_LABEL;
+    use weave_proto::labels::NAMESPACE_LABEL;
 
     use super::*;
-    use crate::rules::{Unidentified, without_namespace_of_image};
+    use weave_container_records::rules::{Unidentified, without_namespace_of_image};
 
     #[tokio::test]
     async fn deleted_image_changes_no_namespace() {

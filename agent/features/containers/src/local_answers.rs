@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use weave_proto::identity::{COMPOSE_SERVICE, IdentityTable};
-use weave_proto::peer::labels::LabelledContainer;
+use weave_proto::containers::ContainerTable;
+use weave_proto::identity::{COMPOSE_SERVICE, Identity};
 
 use super::api::{ContainerDetails, HostConfig};
 
@@ -50,23 +50,20 @@ pub(super) struct ResolverClient {
 }
 
 /// Returns the warnings about the clients that still run.
-pub(super) fn warnings(clients: &[ResolverClient], table: &IdentityTable) -> Vec<String> {
+pub(super) fn warnings(clients: &[ResolverClient], table: &ContainerTable) -> Vec<String> {
     let local: Vec<_> = clients
         .iter()
-        .filter_map(|client| Some((client, table.local.get(&client.address)?.as_ref()?)))
+        .filter_map(|client| Some((client, table.local().get(&client.address)?.record.identity.as_ref()?)))
         .collect();
     if local.is_empty() {
         return Vec::new();
     }
-    let remote: Vec<_> = table.remote().map(|(_, container)| container).collect();
+    let remote: Vec<_> = table.remote_identities().collect();
     link_warnings(&local, &remote).into_iter().chain(replica_warnings(&local, &remote)).collect()
 }
 
 /// Returns a warning for each alias whose target runs only on another node.
-fn link_warnings(
-    local: &[(&ResolverClient, &LabelledContainer)],
-    remote: &[&LabelledContainer],
-) -> BTreeSet<String> {
+fn link_warnings(local: &[(&ResolverClient, &Identity)], remote: &[&Identity]) -> BTreeSet<String> {
     let mut warnings = BTreeSet::new();
     for (client, identity) in local {
         for (target, alias) in client.options.links.iter().filter_map(|link| link.split_once(':')) {
@@ -86,7 +83,7 @@ fn link_warnings(
 
 /// Returns false for the target's own names, and for `SERVICE-1` and `PROJECT-SERVICE-1`, which Compose adds
 /// to each link.
-fn is_chosen_alias(alias: &str, target: &LabelledContainer) -> bool {
+fn is_chosen_alias(alias: &str, target: &Identity) -> bool {
     let workload = target.workload_name();
     let names_workload = |stem: &str| {
         stem.strip_suffix(&workload).is_some_and(|prefix| prefix.is_empty() || prefix.ends_with(['-', '_']))
@@ -99,10 +96,7 @@ fn is_chosen_alias(alias: &str, target: &LabelledContainer) -> bool {
 
 /// Returns a warning for each service that runs here and on another node, if another service of its network
 /// asks Docker for it.
-fn replica_warnings(
-    local: &[(&ResolverClient, &LabelledContainer)],
-    remote: &[&LabelledContainer],
-) -> Vec<String> {
+fn replica_warnings(local: &[(&ResolverClient, &Identity)], remote: &[&Identity]) -> Vec<String> {
     let elsewhere: BTreeSet<_> = remote.iter().copied().filter_map(service).collect();
     let mut warnings = BTreeMap::new();
     for &(replica, identity) in local {
@@ -128,7 +122,7 @@ fn replica_warnings(
 }
 
 /// Returns the namespace and the service of a container of Compose.
-fn service(container: &LabelledContainer) -> Option<(&str, &str)> {
+fn service(container: &Identity) -> Option<(&str, &str)> {
     Some((container.namespace.as_str(), container.labels.get(COMPOSE_SERVICE)?.as_str()))
 }
 
@@ -139,14 +133,9 @@ mod tests {
     use super::*;
     use crate::tests::parse;
 
-    fn identity(project: &str, name: &str) -> LabelledContainer {
+    fn identity(project: &str, name: &str) -> Identity {
         let labels = [(COMPOSE_SERVICE.to_owned(), name.to_owned())].into();
-        LabelledContainer {
-            address: [10, 32, 0, 2].into(),
-            namespace: project.into(),
-            name: format!("{project}-{name}-1"),
-            labels,
-        }
+        Identity { namespace: project.into(), name: format!("{project}-{name}-1"), labels }
     }
 
     fn client(network: &str, details: &Value) -> ResolverClient {
@@ -164,7 +153,7 @@ mod tests {
         let plain = json!({"HostConfig": {}});
         let advised = json!({"HostConfig": {"DnsSearch": ["weave.local."], "DnsOptions": ["ndots:1"]}});
         let replica = client("back", &plain);
-        let count = |neighbour: ResolverClient, remote: &LabelledContainer| {
+        let count = |neighbour: ResolverClient, remote: &Identity| {
             replica_warnings(&[(&neighbour, &web), (&replica, &db)], &[remote]).len()
         };
         assert_eq!(count(client("back", &plain), &db), 1);

@@ -23,13 +23,11 @@ use anyhow::{Context as _, Error, Result};
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tokio::sync::watch;
-use weave_cni_server::descriptions::Runtime;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
-use weave_dns::ServiceRegistry;
+use weave_container_records::Input;
 use weave_os::tick::sleep;
-use weave_proto::local::cni::{AttachmentKey, ContainerDescription, ErrorCode};
+use weave_proto::local::cni::{AttachmentKey, ContainerDescription, ErrorCode, Runtime};
 use weave_proto::networks::Network;
-use weave_proto::peer::directory::Directory;
 use weave_proto::ports::DNS_ADDRESS;
 use weave_reporting::notes::{Notes, ProblemKind};
 
@@ -40,7 +38,7 @@ use super::api::{
 use super::differences::{self, ContainerNetworks};
 use super::images::Images;
 use super::registry::Identities;
-use super::rules::LocalContainer;
+use weave_container_records::LocalContainer;
 
 /// How the paths of podman's own API begin. That of Docker knows no pods.
 const LIBPOD: &str = "/v4.0.0/libpod";
@@ -68,12 +66,9 @@ pub struct PodmanWatch<A, P> {
     pub cni: Arc<Cni<A, P>>,
     pub identities: Identities,
     pub images: Images,
-    /// `None` if DNS is off.
-    pub dns_services: Option<ServiceRegistry>,
+    pub has_dns: bool,
     /// `None` if the agent must not ask podman.
     pub socket: Option<PathBuf>,
-    /// The DNS names of the mesh.
-    pub directory: watch::Receiver<Directory>,
     /// `None` while the node has no source of policies.
     pub policy_hash: watch::Receiver<Option<u64>>,
     pub notes: Notes,
@@ -168,7 +163,7 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
 
     fn containers(&self) -> Vec<LocalContainer> {
         let local = self.identities.local.borrow();
-        local.values().filter(|container| container.attached.runtime() == Runtime::Podman).cloned().collect()
+        local.values().filter(|container| container.attached.runtime == Runtime::Podman).cloned().collect()
     }
 
     /// Describes each container that has no description, and retries after an error.
@@ -178,7 +173,7 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
         loop {
             let error = self.describe_waiting(&mut dns_warnings).await.err();
             self.notes.set(ProblemKind::IgnoredDnsOption, dns_warnings.values().next().cloned());
-            self.identities.set_failing(Runtime::Podman, error.is_some());
+            self.identities.report(Input::Failing(Runtime::Podman, error.is_some()));
 
             // Only network policies need the labels urgently. They isolate a container until then.
             let mut interval = IDLE_INTERVAL;
@@ -283,13 +278,10 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
     /// Warns if DNS needs the namespaces that podman does not report. Otherwise, a node without policies
     /// needs no such socket.
     fn check_shared_services(&self) {
-        let is_failing = self.identities.failing.borrow().contains(&Runtime::Podman);
-        let service = if is_failing {
-            let directory = self.directory.borrow().clone();
-            weave_dns::name_in_several_namespaces(&directory, &self.identities.table.borrow())
-        } else {
-            None
-        };
+        let is_failing = weave_os::sync::lock(&self.identities.records).is_failing(Runtime::Podman);
+        let service = is_failing
+            .then(|| weave_dns::name_in_several_namespaces(&self.identities.table.borrow()))
+            .flatten();
         let warning = service.map(|service| {
             format!(
                 "containers of podman can get the addresses of another namespace for the name {service}, because podman \
@@ -386,7 +378,7 @@ fn log_undescribed(id: &str, error: &Error) {
     tracing::debug!(container = id, error = format!("{error:#}"), "cannot describe an ended container");
 }
 
-/// Returns a warning if podman has given a container only the agent's DNS server, although `--dns` names
+/// Returns a warning if podman has given a container the agent's DNS server, although `--dns` names
 /// another.
 fn ignored_dns_warning(details: &ContainerDetails) -> Option<String> {
     let server = details.dns_servers().iter().find(|server| server.parse() != Ok(DNS_ADDRESS))?;
@@ -394,7 +386,9 @@ fn ignored_dns_warning(details: &ContainerDetails) -> Option<String> {
         .inspect_err(|error| tracing::debug!(container = details.id, %error, "cannot read resolv.conf"))
         .ok()?;
     let name = details.name.as_deref()?;
-    if !used.iter().map(std::net::SocketAddr::ip).eq([DNS_ADDRESS]) {
+    if used.iter().all(|used| used.ip() != DNS_ADDRESS)
+        || used.iter().any(|used| server.parse() == Ok(used.ip()))
+    {
         return None;
     }
     Some(format!(

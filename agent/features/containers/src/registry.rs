@@ -1,22 +1,23 @@
-//! Holds the present identities for all parts of the agent.
+//! Gives all parts of the agent access to the records of containers.
 //!
-//! The *identity* of a container is its namespace, its name and its labels. The tasks of the parent module
-//! write them, and DNS, network policies and the flow log read them.
+//! Only the tracker publishes them. DNS, network policies, routes and the flow log read them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
-use tokio::sync::watch;
-use weave_cni_server::descriptions::{AttachedContainer, Runtime};
+use tokio::sync::{Notify, watch};
+use weave_container_records::{AttachedContainer, Input, LocalContainer, Records, Refusal};
 use weave_flow_log::End;
 use weave_os::changes::{ChangeFeed, ChangedKeys};
-use weave_proto::identity::{ContainerIdentity, IdentityTable};
-use weave_proto::local::cni::{AttachmentKey, HostPorts, PortMapping};
+use weave_os::sync::lock;
+use weave_proto::PeerName;
+use weave_proto::containers::{ContainerTable, Declaration};
+use weave_proto::identity::ContainerIdentity;
+use weave_proto::labels::ContainerLabels;
+use weave_proto::local::cni::{AttachmentKey, HostPorts, PortMapping, Runtime};
 use weave_proto::local::status::AllocationStatus;
 use weave_status::answers::policies::PublishedPort;
-
-use super::rules::LocalContainer;
 
 /// The workload of each pod that Kubernetes has put on this node, by `namespace/name`.
 pub type OwnPods = BTreeMap<String, Arc<End>>;
@@ -28,14 +29,18 @@ pub type LocalContainers = BTreeMap<AttachmentKey, LocalContainer>;
 #[derive(Debug, Clone)]
 pub struct Identities {
     is_in_kubernetes: bool,
-    pub(super) table: watch::Sender<IdentityTable>,
+    pub(super) records: Arc<Mutex<Records>>,
+    /// Wakes the tracker after an input.
+    pub(super) reported: Arc<Notify>,
+    pub(super) table: watch::Sender<ContainerTable>,
+    /// Reports the changes of the table that concern rules, except those of this node's containers.
+    pub(super) mesh: watch::Sender<()>,
+    pub(super) remote_changes: ChangeFeed<IpAddr>,
     pub(super) local: watch::Sender<LocalContainers>,
     local_changes: ChangeFeed<(AttachmentKey, IpAddr)>,
     /// The containers that have ended before podman has reported them, the oldest first. The flow log still
     /// needs their names.
     pub(super) departed: watch::Sender<Vec<LocalContainer>>,
-    /// The runtimes whose API has failed at the last attempt. Nothing waits for their containers.
-    pub(super) failing: watch::Sender<BTreeSet<Runtime>>,
     /// The addresses of this node's containers that have an egress policy.
     pub confined: watch::Sender<BTreeSet<IpAddr>>,
     /// The ports that Docker publishes, by the ID of the container and by that of each of its endpoints.
@@ -71,17 +76,20 @@ impl Identities {
         containers.into_values().collect()
     }
 
-    pub fn new(is_in_kubernetes: bool) -> Self {
-        let mut table = IdentityTable::default();
+    pub fn new(me: PeerName, is_in_kubernetes: bool) -> Self {
+        let mut table = ContainerTable::new(me);
         // In Kubernetes, no task fills the table, so its readers must not wait.
         table.is_starting = !is_in_kubernetes;
         Self {
             is_in_kubernetes,
+            records: Arc::default(),
+            reported: Arc::default(),
             table: watch::Sender::new(table),
+            mesh: watch::Sender::default(),
+            remote_changes: ChangeFeed::default(),
             local: watch::Sender::default(),
             local_changes: ChangeFeed::default(),
             departed: watch::Sender::default(),
-            failing: watch::Sender::default(),
             confined: watch::Sender::default(),
             published_ports: watch::Sender::default(),
             host_ports: watch::Sender::default(),
@@ -96,11 +104,11 @@ impl Identities {
     }
 
     /// Returns a watch of all containers of the mesh.
-    pub fn table(&self) -> watch::Receiver<IdentityTable> {
+    pub fn table(&self) -> watch::Receiver<ContainerTable> {
         self.table.subscribe()
     }
 
-    /// Returns a watch of this node's containers. It is empty while [`IdentityTable::is_starting`] is true.
+    /// Returns a watch of this node's containers. It is empty while [`ContainerTable::is_starting`] is true.
     pub fn local(&self) -> watch::Receiver<LocalContainers> {
         self.local.subscribe()
     }
@@ -110,42 +118,43 @@ impl Identities {
         self.local_changes.subscribe()
     }
 
-    /// Replaces some containers of this node. `None` removes one. Returns whether their listing has changed.
-    pub(super) fn replace_local(&self, mut changes: Vec<(AttachmentKey, Option<LocalContainer>)>) -> bool {
-        changes.retain(|(key, new)| self.local.borrow().get(key) != new.as_ref());
-        if changes.is_empty() {
-            return false;
-        }
-        let mut has_other_identities = false;
-        let mut addresses = BTreeSet::new();
-        self.local.send_modify(|local| {
+    /// Returns a watch of the rights of other nodes' containers and of the withheld addresses, and a reader of the addresses
+    /// of those containers that change from now on.
+    pub fn mesh_changes(&self) -> (watch::Receiver<()>, ChangedKeys<IpAddr>) {
+        (self.mesh.subscribe(), self.remote_changes.subscribe())
+    }
+
+    /// Replaces some containers of this node. `None` removes one.
+    pub(super) fn replace_local(&self, mut changes: BTreeMap<AttachmentKey, Option<LocalContainer>>) {
+        self.local.send_if_modified(|local| {
+            changes.retain(|key, new| local.get(key) != new.as_ref());
+            let has_changed = !changes.is_empty();
             for (key, new) in changes {
-                let old = local.remove(&key);
-                let [before, after] = [&old, &new].map(|it| it.as_ref().and_then(LocalContainer::listed));
-                has_other_identities |= before != after;
-                for address in old.iter().chain(&new).map(|container| container.attached.port.address) {
-                    self.local_changes.mark(&(key.clone(), address));
-                    addresses.insert(address);
+                for container in local.remove(&key).iter().chain(&new) {
+                    self.local_changes.mark(&(key.clone(), container.attached.port.address));
                 }
                 local.extend(new.map(|container| (key, container)));
             }
+            has_changed
         });
+    }
 
-        // An address may have passed to another container, so its holder is looked up. In the table, `None` stands for
-        // a container whose identity is pending.
-        let mut entries = BTreeMap::new();
-        for LocalContainer { attached, identity, is_pending } in self.local.borrow().values() {
-            if addresses.contains(&attached.port.address) && (identity.is_ok() || *is_pending) {
-                entries.insert(attached.port.address, identity.clone().ok());
-            }
+    /// Passes news to the records.
+    pub(super) fn report(&self, input: Input) {
+        let mut records = lock(&self.records);
+        records.handle(input);
+        if records.is_outdated() {
+            self.reported.notify_one();
         }
-        self.table.send_modify(|table| {
-            for address in &addresses {
-                table.local.remove(address);
-            }
-            table.local.extend(entries);
-        });
-        has_other_identities
+    }
+
+    /// See [`Records::admit`]. Kubernetes has neither such labels nor networks.
+    pub fn admit(&self, declarations: &[Declaration], labels: &ContainerLabels) -> Result<(), Refusal> {
+        if self.is_in_kubernetes {
+            Ok(())
+        } else {
+            lock(&self.records).admit(&self.table.borrow(), declarations, labels)
+        }
     }
 
     pub fn departed(&self) -> watch::Receiver<Vec<LocalContainer>> {
@@ -187,6 +196,7 @@ impl Identities {
         let by_address =
             pods.iter().flat_map(|pod| pod.addresses.iter().map(|&address| (address, pod.mappings.clone())));
         self.host_ports.send_replace(by_address.collect());
+        self.reported.notify_one();
     }
 
     /// Adds the identity, the networks, the host ports and the other interfaces to an allocation of this node.
@@ -211,14 +221,8 @@ impl Identities {
     pub(super) fn lacking_networks(&self, runtime: Runtime) -> Vec<AttachedContainer> {
         let local = self.local.borrow();
         let lacking =
-            local.values().filter(|it| it.attached.runtime() == runtime && it.must_ask_for_networks());
+            local.values().filter(|it| it.attached.runtime == runtime && it.must_ask_for_networks());
         lacking.map(|container| container.attached.clone()).collect()
-    }
-
-    /// Records whether the last request to a runtime's API has failed.
-    pub(super) fn set_failing(&self, runtime: Runtime, is_failing: bool) {
-        self.failing
-            .send_if_modified(|all| if is_failing { all.insert(runtime) } else { all.remove(&runtime) });
     }
 
     /// Returns the container that has an allocation of this node.

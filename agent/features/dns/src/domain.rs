@@ -3,7 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
-use weave_proto::peer::directory::{MAX_NAME_LEN, MAX_NAMES, is_valid_name};
+use weave_proto::labels::{MAX_NAME_LEN, is_valid_name};
+use weave_proto::peer::directory::MAX_NAMES;
 
 /// The longest name that DNS allows, in bytes and without a final dot.
 const MAX_FQDN_LEN: usize = 253;

@@ -1,12 +1,11 @@
 //! Gives containers DNS names, as Weave Net's weaveDNS did.
 //!
 //! ```text
-//!   ADD, DEL, dns-add ──> NameRegistry ──> this peer's listing ══ gossip ══> Directory ──> Zone ─┐
-//!   container ── UDP or TCP 53 ──> Server ── a name of the domain ───────────────────────────────┘
+//!   ADD, DEL, dns-add ──> NameRegistry ──> the records of containers ══ gossip ══> table ──> Zone ─┐
+//!   container ── UDP or TCP 53 ──> Server ── a name of the domain ─────────────────────────────────┘
 //!                                     └───── any other name ──> the host's resolvers
 //! ```
-//! A *listing* is one peer's part of the directory.
-//! Each node answers from its own copy of the directory. So a query never waits for another node.
+//! Each node answers from its own table of all containers. So a query never waits for another node.
 //! The answer depends on the client's networks and its namespace: `scope.rs` has the rule.
 
 mod client;
@@ -28,7 +27,6 @@ mod zone;
 
 pub use client::{lookup, resolvers};
 pub use domain::{Domain, InvalidDomain, NameError};
-pub use health::{Health, HealthReport};
 pub use host::{EntryChange, HostDns, ROUTING_MARKER, set_resolv_conf_entry};
 pub use namespaces::name_in_several_namespaces;
 pub use node_names::{NodeNames, node_name, node_names};
@@ -36,7 +34,6 @@ pub use registry::NameRegistry;
 pub use scope::HOST_NAME_SUFFIX;
 pub use server::{Network, Server, ServerInputs};
 pub use service_registry::ServiceRegistry;
-pub use services::is_metadata;
 pub use zone::Zone;
 
 /// The file from which the node's programs get their DNS servers.

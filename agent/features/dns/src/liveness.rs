@@ -3,11 +3,10 @@
 //! A reachable peer is live. Containers keep running while their agent is down. So an unreachable peer stays
 //! live while its node replies to pings, for at most an hour.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use weave_proto::PeerName;
-use weave_proto::peer::directory::{Directory, ListedPeer};
 
 /// How long an unreachable peer stays live without a ping reply. It covers a restart of the agent, and
 /// several lost pings.
@@ -19,17 +18,15 @@ const MAX_LIFETIME: Duration = Duration::from_secs(3600);
 /// When the node of each unreachable peer has last replied to a ping.
 pub(crate) type LastReplies = BTreeMap<PeerName, Instant>;
 
-/// Returns the peers of the directory whose names are served.
-pub(crate) fn live_peers<'a>(
-    directory: &'a Directory,
+/// Returns the peers whose names are not served. `unreachable` has the time since when each of its peers has been so.
+pub(crate) fn lost_peers(
+    unreachable: &BTreeMap<PeerName, Instant>,
     replies: &LastReplies,
     now: Instant,
-) -> Vec<&'a ListedPeer> {
-    directory.values().filter(|peer| is_live(peer, replies, now)).collect()
-}
-
-fn is_live(peer: &ListedPeer, replies: &LastReplies, now: Instant) -> bool {
-    let Some(since) = peer.unreachable_since else { return true };
-    let last_seen = replies.get(&peer.listing.owner).map_or(since, |&reply| reply.max(since));
-    now < last_seen + SILENT_LIFETIME && now < since + MAX_LIFETIME
+) -> BTreeSet<PeerName> {
+    let is_live = |peer, since: Instant| {
+        let last_seen = replies.get(peer).map_or(since, |&reply| reply.max(since));
+        now < last_seen + SILENT_LIFETIME && now < since + MAX_LIFETIME
+    };
+    unreachable.iter().filter(|&(peer, &since)| !is_live(peer, since)).map(|(&peer, _)| peer).collect()
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use weave_proto::Nickname;
-use weave_proto::peer::directory::is_valid_name;
+use weave_proto::labels::is_valid_name;
 
 /// The last label of the nodes' names.
 pub(crate) const NODES: &str = "node";

@@ -1,7 +1,6 @@
 //! Keeps the DNS names that were added on this node, in memory and in a file.
 //!
-//! Names come with a container's interface, or from `weave dns-add`. `entries` returns them for this peer's
-//! *listing*: its part of the directory, which gossip carries to the other peers.
+//! Names come with a container's interface, or from `weave dns-add`. They are an input of the containers' records.
 
 mod file;
 mod invalid_names;
@@ -13,10 +12,11 @@ use std::path::Path;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use weave_os::changes::{ChangeFeed, ChangedKeys};
+use weave_proto::containers::DnsName;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::local::directory::NameSelection;
 use weave_proto::local::status::AllocationStatus;
-use weave_proto::peer::directory::{CONTAINER_LEN, MAX_NAMES, NameEntry};
+use weave_proto::peer::directory::MAX_NAMES;
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_state_files::data_dir::DNS_NAMES;
 use weave_state_files::saved::Saved;
@@ -36,25 +36,13 @@ struct Registration {
     container: Option<String>,
 }
 
-impl Registration {
-    fn to_entry(&self) -> NameEntry {
-        let id = match (&self.container, &self.attachment) {
-            (Some(id), _) => id.as_str(),
-            (None, Some(key)) => key.container.as_str(),
-            // A listing has an empty ID for a name without a container.
-            (None, None) => "",
-        };
-        let container = id.chars().filter(char::is_ascii_graphic).take(CONTAINER_LEN).collect();
-        NameEntry { name: self.name.clone(), address: self.address, container }
-    }
-}
-
 /// The names of this node. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct NameRegistry {
     domain: Domain,
     names: watch::Sender<BTreeSet<Registration>>,
     changed_addresses: ChangeFeed<IpAddr>,
+    changed_interfaces: ChangeFeed<Option<AttachmentKey>>,
     saved: Saved<BTreeSet<Registration>>,
     invalid: InvalidNames,
     notes: Notes,
@@ -70,6 +58,7 @@ impl NameRegistry {
             saved: Saved::new(file, &names),
             names,
             changed_addresses: ChangeFeed::default(),
+            changed_interfaces: ChangeFeed::default(),
             invalid: InvalidNames::new(notes.clone()),
             notes,
         }
@@ -125,7 +114,7 @@ impl NameRegistry {
                 return false;
             }
             let is_changed = !new.is_empty();
-            new.iter().for_each(|added| self.changed_addresses.mark(&added.address));
+            new.iter().for_each(|added| self.mark(added));
             all.extend(new);
             is_changed
         });
@@ -207,7 +196,7 @@ impl NameRegistry {
         let is_changed = self.names.send_if_modified(|all| {
             let before = all.len();
             for removed in all.extract_if(.., is_selected) {
-                self.changed_addresses.mark(&removed.address);
+                self.mark(&removed);
             }
             all.len() < before
         });
@@ -245,12 +234,30 @@ impl NameRegistry {
         names.iter().map(|name| self.domain.relative(name)).collect()
     }
 
-    /// Returns the names for this peer's listing.
-    pub fn entries(&self) -> Vec<NameEntry> {
-        let mut entries: Vec<_> = self.names.borrow().iter().map(Registration::to_entry).collect();
-        entries.sort_unstable();
-        entries.dedup();
-        entries
+    fn mark(&self, changed: &Registration) {
+        self.changed_addresses.mark(&changed.address);
+        self.changed_interfaces.mark(&changed.attachment);
+    }
+
+    /// Returns the names of the selected interfaces, each with its container's ID at the runtime, if that is known. The
+    /// interface `None` has the names without a container.
+    pub fn by_interface(
+        &self,
+        is_selected: impl Fn(&Option<AttachmentKey>) -> bool,
+    ) -> BTreeMap<Option<AttachmentKey>, (Option<String>, Vec<DnsName>)> {
+        let mut found = BTreeMap::<_, (Option<String>, Vec<DnsName>)>::new();
+        for known in self.names.borrow().iter().filter(|known| is_selected(&known.attachment)) {
+            let (container, names) = found.entry(known.attachment.clone()).or_default();
+            *container = container.take().or_else(|| known.container.clone());
+            names.push(DnsName { name: known.name.clone(), address: known.address });
+            names.dedup();
+        }
+        found
+    }
+
+    /// Returns a reader of the interfaces whose names change from now on.
+    pub fn changed_interfaces(&self) -> ChangedKeys<Option<AttachmentKey>> {
+        self.changed_interfaces.subscribe()
     }
 
     /// Returns a reader of the addresses whose names change from now on.

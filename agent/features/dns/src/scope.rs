@@ -12,17 +12,21 @@
 //! A name with dots that lacks the domain can be an outside name, so it has a narrower rule:
 //! [`Scope::resolve_outside_domain`].
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use weave_proto::identity::{DEFAULT_NAMESPACE, Identified, IdentityTable};
-use weave_proto::peer::directory::{CONTAINER_LEN, Entries, Listing, NameEntry};
+use weave_proto::PeerName;
+use weave_proto::containers::{ContainerRecord, ContainerTable, Identified, Named, ServiceName};
+use weave_proto::identity::DEFAULT_NAMESPACE;
+use weave_proto::ipv6::to_ipv4;
+use weave_proto::labels::CONTAINER_LEN;
 
 use crate::namespaces::namespace_of;
 use crate::node_names::{NODES, NodeNames};
-use crate::services::{Services, announcement_name, is_metadata};
+use crate::services::Services;
 
-/// Marks a container's host name in the directory. It holds only in its namespace, because it is often that
+/// Marks a container's host name among its names. It holds only in its namespace, because it is often that
 /// of a real host.
 pub const HOST_NAME_SUFFIX: &str = "._host";
 /// The domain of the containers on podman's own bridges.
@@ -34,9 +38,9 @@ const COMMON_DOMAINS: [&str; 10] = ["ai", "app", "co", "com", "dev", "edu", "gov
 /// The names of the mesh as one client sees them.
 pub(crate) struct Scope<'a> {
     pub(crate) client: IpAddr,
-    /// The listings of the live peers.
-    pub(crate) listings: &'a [&'a Listing],
-    pub(crate) identities: &'a IdentityTable,
+    pub(crate) table: &'a ContainerTable,
+    /// The peers whose names are not served.
+    pub(crate) lost: &'a BTreeSet<PeerName>,
     pub(crate) services: &'a Services,
     /// Whether a policy lets the client out of its internal networks.
     pub(crate) is_allowed_outside: bool,
@@ -46,9 +50,9 @@ pub(crate) struct Scope<'a> {
 }
 
 /// An address of a name, and the namespace of the container that has it.
-struct Holder {
+struct Holder<'a> {
     address: IpAddr,
-    namespace: String,
+    namespace: Cow<'a, str>,
     /// Whether the client shares the network of this address.
     is_visible: bool,
 }
@@ -138,17 +142,21 @@ impl Scope<'_> {
 
     /// Looks up `NAME.NETWORK`, if the client is in that network. Both parts may have dots.
     fn by_name_and_network(&self, name: &str) -> Option<Meaning> {
-        self.identities.networks_of(self.client)?.names.into_iter().find_map(|network| {
-            let first = name.strip_suffix(network.to_ascii_lowercase().as_str())?.strip_suffix('.')?;
-            let network_of = |address| self.identities.networks_of(address)?.of_address;
-            let mut addresses = self.addresses_in_all_namespaces(first, Reach::SharedNetworks);
-            addresses.retain(|&address| network_of(address) == Some(network));
-            // A container whose networks are unknown counts only in the client's namespace.
-            let own = self.by_host_name(first).or_else(|| self.by_container_name(first));
-            let own = own.map(Meaning::into_addresses).unwrap_or_default();
-            addresses.extend(own.into_iter().filter(|&it| network_of(it).is_none_or(|own| own == network)));
-            Meaning::from_addresses(addresses)
-        })
+        self.table.record_at(self.client)?.networks.iter().map(|network| network.name.as_str()).find_map(
+            |network| {
+                let first = name.strip_suffix(network.to_ascii_lowercase().as_str())?.strip_suffix('.')?;
+                let network_of =
+                    |address| self.table.record_at(address)?.network_of(to_ipv4(self.table.ipv6, address));
+                let mut addresses = self.addresses_in_all_namespaces(first, Reach::SharedNetworks);
+                addresses.retain(|&address| network_of(address) == Some(network));
+                // A container whose networks are unknown counts only in the client's namespace.
+                let own = self.by_host_name(first).or_else(|| self.by_container_name(first));
+                let own = own.map(Meaning::into_addresses).unwrap_or_default();
+                addresses
+                    .extend(own.into_iter().filter(|&it| network_of(it).is_none_or(|own| own == network)));
+                Meaning::from_addresses(addresses)
+            },
+        )
     }
 
     /// Looks up `NAME.NAMESPACE` or `HOST.node`.
@@ -182,13 +190,13 @@ impl Scope<'_> {
         if id.len() != CONTAINER_LEN || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
             return None;
         }
-        let mut addresses = BTreeSet::new();
-        for listing in self.listings {
-            let entries = listing.entries.names.iter().filter(|entry| entry.container == id);
-            addresses
-                .extend(entries.filter(|entry| self.is_visible(listing, entry)).map(|entry| entry.address));
-        }
-        Meaning::from_addresses(addresses)
+        let own = self
+            .names()
+            .map(|(_, named)| named)
+            .filter(|named| named.record.as_ref().is_some_and(|it| it.id == id));
+        Meaning::from_addresses(
+            own.filter(|named| self.is_visible(named)).map(|named| named.address).collect(),
+        )
     }
 
     /// Returns whether the addresses of a name depend on something that the agent expects to learn in a
@@ -196,10 +204,10 @@ impl Scope<'_> {
     pub(crate) fn must_wait(&self, name: &str) -> bool {
         let name = name.strip_suffix(PODMAN_SUFFIX).unwrap_or(name);
         // Until the agent has read its containers, the client may be in any network, even an internal one.
-        if self.identities.is_starting || self.awaits_networks_of(name) {
+        if self.table.is_starting {
             return true;
         }
-        match self.identities.of(self.client) {
+        match self.table.identity_at(self.client) {
             Identified::Pending => self.depends_on_client_namespace(name),
             Identified::Unknown => {
                 self.is_ambiguous_for_unreported_client(name) || self.may_be_in_missing_listing(name)
@@ -211,7 +219,7 @@ impl Scope<'_> {
     /// Returns whether a name may be `NAME.NETWORK` for a client that its runtime has not reported yet.
     pub(crate) fn needs_networks(&self, name: &str) -> bool {
         let Some((first, last)) = name.rsplit_once('.') else { return false };
-        self.identities.of(self.client) == Identified::Pending
+        self.table.identity_at(self.client) == Identified::Pending
             && !COMMON_DOMAINS.contains(&last)
             && self.has_holder(first)
             && self.resolve_outside_domain(name).is_none()
@@ -230,7 +238,9 @@ impl Scope<'_> {
     /// Docker starts containers before its API answers. The node and the containers of podman have names
     /// without it.
     fn is_ambiguous_for_unreported_client(&self, name: &str) -> bool {
-        self.services.namespace_count(name) > 1 && !self.is_node() && self.client_entry().is_none()
+        self.services.namespace_count(name) > 1
+            && !self.is_node()
+            && self.client_record().is_none_or(|client| client.names.is_empty())
     }
 
     /// Returns whether the client's own service may run on a peer whose listing has not arrived yet.
@@ -251,99 +261,67 @@ impl Scope<'_> {
     }
 
     /// Returns the client's namespace unless it is `default`, which has no services.
-    fn client_project(&self) -> Option<String> {
+    fn client_project(&self) -> Option<Cow<'_, str>> {
         self.client_namespace().filter(|namespace| namespace != DEFAULT_NAMESPACE)
     }
 
     /// Returns the namespace that the client's runtime has reported, or else the project that its names
     /// show. `None` if neither is known.
-    fn client_namespace(&self) -> Option<String> {
-        match self.identities.namespace_of(self.client) {
-            Some(namespace) => Some(namespace.to_owned()),
-            None if self.is_node() => None,
-            None => self.project_from_listing(),
-        }
+    fn client_namespace(&self) -> Option<Cow<'_, str>> {
+        namespace_of(self.client_record()?)
     }
 
-    fn project_from_listing(&self) -> Option<String> {
-        let (entry, entries) = self.client_entry()?;
-        namespace_of(entry, entries, self.identities).filter(|namespace| namespace != DEFAULT_NAMESPACE)
+    fn client_record(&self) -> Option<&ContainerRecord> {
+        self.table.record_at(self.client)
     }
 
     fn is_node(&self) -> bool {
         self.nodes.contains_key(&self.client)
     }
 
-    /// Returns one name of the client's container, and all entries of its node.
-    fn client_entry(&self) -> Option<(&NameEntry, &Entries)> {
-        for Listing { entries, .. } in self.listings {
-            for entry in &entries.names {
-                if entry.address == self.client && !entry.container.is_empty() {
-                    return Some((entry, entries));
-                }
-            }
-        }
-        None
-    }
-
     fn is_announced(&self, name: &str, namespace: &str) -> bool {
-        let announcement = announcement_name(name, namespace);
-        self.listings.iter().any(|listing| listing.entries.named(&announcement).any(is_metadata))
+        let nodes = self
+            .table
+            .services()
+            .get(&ServiceName { name: name.to_owned(), namespace: namespace.to_owned() });
+        nodes.is_some_and(|nodes| nodes.iter().any(|node| !self.lost.contains(node)))
     }
 
     /// Returns the running containers with a name in the client's namespace, which may be `default`.
     fn addresses_in_client_namespace(&self, name: &str) -> BTreeSet<IpAddr> {
-        let holders = self.holders(name);
-        // Finding the client's namespace may search all listings.
-        if holders.is_empty() {
-            return BTreeSet::new();
-        }
         match self.client_namespace() {
-            Some(namespace) => addresses_in(holders, &namespace, Reach::SharedNetworks),
+            Some(namespace) => addresses_in(self.holders(name), &namespace, Reach::SharedNetworks),
             None => BTreeSet::new(),
         }
     }
 
     fn addresses_in_all_namespaces(&self, name: &str, reach: Reach) -> BTreeSet<IpAddr> {
-        let mut addresses = BTreeSet::new();
-        for listing in self.listings {
-            let entries = listing.entries.named(name).filter(|entry| !is_metadata(entry));
-            let found =
-                entries.filter(|entry| reach == Reach::AllNetworks || self.is_visible(listing, entry));
-            addresses.extend(found.map(|entry| entry.address));
-        }
-        addresses
+        let found = self.named(name).filter(|named| reach == Reach::AllNetworks || self.is_visible(named));
+        found.map(|named| named.address).collect()
     }
 
-    /// Returns whether the address of an entry is in a network of the client, or belongs to no container. A node
-    /// is in all networks, and so is a pod of a cluster.
-    fn is_visible(&self, listing: &Listing, entry: &NameEntry) -> bool {
-        let Some(client) = self.identities.networks_of(self.client) else { return true };
-        if entry.container.is_empty() {
-            return true;
-        }
-        match self.identities.networks_of(entry.address) {
-            Some(holder) => holder.of_address.is_none_or(|network| client.is_in(network)),
-            None => !self.identities.separating_peers.contains(&listing.owner),
-        }
+    fn named(&self, name: &str) -> impl Iterator<Item = &Named> {
+        self.table.named(name).iter().filter(|named| !self.lost.contains(&named.peer))
     }
 
-    /// Returns whether the client would get no address only because a name has arrived before its networks.
-    fn awaits_networks_of(&self, name: &str) -> bool {
-        let is_early = |listing: &&Listing| {
-            let mut entries = listing.entries.named(name).filter(|entry| !is_metadata(entry));
-            entries.any(|entry| {
-                self.identities.networks_of(entry.address).is_none() && !self.is_visible(listing, entry)
-            })
-        };
-        self.listings.iter().any(is_early)
-            && self.addresses_in_all_namespaces(name, Reach::SharedNetworks).is_empty()
+    /// Returns each address of each name that is served.
+    pub(crate) fn names(&self) -> impl Iterator<Item = (&str, &Named)> {
+        self.table.names().filter(|(_, named)| !self.lost.contains(&named.peer))
+    }
+
+    /// Returns whether an address is in a network of the client, or belongs to no container. A node is in all networks.
+    fn is_visible(&self, named: &Named) -> bool {
+        let (Some(client), Some(holder)) = (self.client_record(), &named.record) else { return true };
+        match holder.network_of(to_ipv4(self.table.ipv6, named.address)) {
+            Some(network) => client.is_in(network),
+            // `weave dns-add` can give a container's name any address.
+            None => holder.networks.iter().any(|network| client.is_in(&network.name)),
+        }
     }
 
     /// Returns whether the client's queries must not leave the mesh, because it has only internal networks.
     pub(crate) fn is_confined(&self) -> bool {
-        !self.is_allowed_outside
-            && self.identities.networks_of(self.client).is_some_and(|client| client.is_internal)
+        !self.is_allowed_outside && self.client_record().is_some_and(ContainerRecord::is_internal)
     }
 
     fn has_holder(&self, name: &str) -> bool {
@@ -351,24 +329,16 @@ impl Scope<'_> {
     }
 
     /// Returns the addresses of a name whose namespaces are known, each with its namespace.
-    fn holders(&self, name: &str) -> Vec<Holder> {
-        let mut holders = Vec::new();
-        for listing in self.listings {
-            for entry in listing.entries.named(name) {
-                if let Some(namespace) = namespace_of(entry, &listing.entries, self.identities) {
-                    holders.push(Holder {
-                        address: entry.address,
-                        namespace,
-                        is_visible: self.is_visible(listing, entry),
-                    });
-                }
-            }
-        }
-        holders
+    fn holders(&self, name: &str) -> Vec<Holder<'_>> {
+        let holders = self.named(name).filter_map(|named| {
+            let namespace = namespace_of(named.record.as_ref()?)?;
+            Some(Holder { address: named.address, namespace, is_visible: self.is_visible(named) })
+        });
+        holders.collect()
     }
 }
 
-fn addresses_in(holders: Vec<Holder>, namespace: &str, reach: Reach) -> BTreeSet<IpAddr> {
+fn addresses_in(holders: Vec<Holder<'_>>, namespace: &str, reach: Reach) -> BTreeSet<IpAddr> {
     let found = holders.into_iter().filter(|holder| holder.is_visible || reach == Reach::AllNetworks);
     found.filter(|holder| holder.namespace == namespace).map(|holder| holder.address).collect()
 }

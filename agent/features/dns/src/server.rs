@@ -13,6 +13,7 @@ mod sockets;
 mod tcp;
 mod udp;
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,15 +23,14 @@ use hickory_proto::op::{Message, ResponseCode};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use weave_os::random::random_bytes;
-use weave_proto::identity::IdentityTable;
-use weave_proto::peer::directory::{Directory, ListedPeer, Listing};
+use weave_proto::containers::{ContainerTable, Named};
 use weave_proto::{Cidr, PeerName};
 use weave_reporting::notes::{Notes, ProblemKind};
 
 use self::sockets::{bind, bind_warning};
 use crate::client::{Transport, lookup_with};
 use crate::forwarder::Forwarder;
-use crate::liveness::{LastReplies, live_peers};
+use crate::liveness::{LastReplies, lost_peers};
 use crate::message::encode;
 use crate::node_names::NodeNames;
 use crate::scope::Scope;
@@ -68,10 +68,8 @@ pub struct Network {
 /// What the server answers from.
 #[derive(Debug)]
 pub struct ServerInputs {
-    /// The names of all peers. Each peer's part is its *listing*.
-    pub directory: watch::Receiver<Directory>,
-    /// The namespace of the container behind each address.
-    pub identities: watch::Receiver<IdentityTable>,
+    /// The containers and names of all nodes.
+    pub table: watch::Receiver<ContainerTable>,
     /// The names that each namespace has, also while their containers do not run.
     pub services: ServiceRegistry,
     /// The names of the nodes themselves.
@@ -130,19 +128,34 @@ impl Server {
         self.inputs.port
     }
 
-    /// Returns the peers whose names are served: the reachable ones, and those that `liveness.rs` still
-    /// keeps.
-    pub fn live_peers(&self) -> Vec<ListedPeer> {
-        let directory = self.inputs.directory.borrow();
-        live_peers(&directory, &self.replies.borrow(), Instant::now()).into_iter().cloned().collect()
+    /// Returns each address of each name that is served.
+    pub fn names(&self) -> Vec<(String, Named)> {
+        let table = self.inputs.table.borrow();
+        let lost = self.lost_peers(&table);
+        let served = table.names().filter(|(_, named)| !lost.contains(&named.peer));
+        served.map(|(name, named)| (name.to_owned(), named.clone())).collect()
+    }
+
+    /// Returns the unreachable peers that have names, as long as `liveness.rs` keeps these.
+    pub fn doubtful_peers(&self) -> Vec<PeerName> {
+        let table = self.inputs.table.borrow();
+        let lost = self.lost_peers(&table);
+        let mut doubtful =
+            Vec::from_iter(table.unreachable().keys().copied().filter(|peer| !lost.contains(peer)));
+        if !doubtful.is_empty() {
+            let named = table.names().map(|(_, named)| named.peer);
+            let named = BTreeSet::from_iter(named.chain(table.services().values().flatten().copied()));
+            doubtful.retain(|peer| named.contains(peer));
+        }
+        doubtful
     }
 
     /// Notes that the node of an unreachable peer has replied to a ping. Its names are then served for some
     /// more seconds.
     pub fn handle_ping_reply(&self, peer: PeerName) {
-        let directory = self.inputs.directory.borrow();
+        let table = self.inputs.table.borrow();
         self.replies.send_modify(|replies| {
-            replies.retain(|peer, _| directory.contains_key(peer));
+            replies.retain(|peer, _| table.unreachable().contains_key(peer));
             replies.insert(peer, Instant::now());
         });
     }
@@ -159,9 +172,8 @@ impl Server {
         lookup_with(name, ask).await
     }
 
-    fn live_listings<'a>(&self, directory: &'a Directory) -> Vec<&'a Listing> {
-        let peers = live_peers(directory, &self.replies.borrow(), Instant::now());
-        peers.into_iter().map(|peer| peer.listing.as_ref()).collect()
+    fn lost_peers(&self, table: &ContainerTable) -> BTreeSet<PeerName> {
+        lost_peers(table.unreachable(), &self.replies.borrow(), Instant::now())
     }
 
     /// Serves at the node's address, also after that has changed. Returns when the sender of the network is
@@ -172,7 +184,7 @@ impl Server {
             () = self.forwarder.watch(&self.zone.domain) => {}
             () = self.report_excess() => {}
             () = self.inputs.services.keep_saved() => {}
-            () = self.inputs.services.learn(self.inputs.directory.clone(), self.inputs.identities.clone()) => {}
+            () = self.inputs.services.learn(self.inputs.table.clone()) => {}
         }
     }
 
@@ -223,7 +235,7 @@ impl Server {
         }
     }
 
-    /// Answers from the directory if possible. Otherwise reserves a slot for [`Self::answer_later`]. Answers
+    /// Answers from the table if possible. Otherwise reserves a slot for [`Self::answer_later`]. Answers
     /// SERVFAIL if the client gets none.
     fn answer_or_reserve(&self, request: &Message, client: IpAddr) -> Decision {
         if let Lookup::Found(answer) = self.look_up(request, client) {
@@ -239,14 +251,14 @@ impl Server {
         self.inputs.network.borrow().clients.iter().any(|range| range.contains(sender.ip()))
     }
 
-    /// Answers from the directory. The DNS records have a random order, because most clients use the first.
+    /// Answers from the table. The DNS records have a random order, because most clients use the first.
     fn look_up(&self, request: &Message, client: IpAddr) -> Lookup {
-        let ServerInputs { directory, identities, services, nodes, network, .. } = &self.inputs;
-        let directory = directory.borrow();
+        let ServerInputs { table, services, nodes, network, .. } = &self.inputs;
+        let table = table.borrow();
         let scope = Scope {
             client,
-            listings: &self.live_listings(&directory),
-            identities: &identities.borrow(),
+            table: &table,
+            lost: &self.lost_peers(&table),
             services: &services.known(),
             is_allowed_outside: services.is_allowed_outside(client),
             nodes: &nodes.borrow(),
@@ -262,7 +274,7 @@ impl Server {
         Lookup::Found(answer)
     }
 
-    /// Waits for an answer from the directory or from the host's resolvers. Returns SERVFAIL if none comes.
+    /// Waits for an answer from the table or from the host's resolvers. Returns SERVFAIL if none comes.
     async fn answer_later(
         &self,
         request: &Message,
@@ -296,7 +308,7 @@ enum Decision {
     Later(Slot),
 }
 
-/// What the directory has for a request.
+/// What the table has for a request.
 enum Lookup {
     Found(Message),
     /// The host's resolvers must answer.

@@ -1,10 +1,6 @@
 //! Keeps the known [services](crate::services) up to date, in memory and in a file.
-//!
-//! The registry also has what the container runtime reports about this node's services: the
-//! [health] of their replicas. A *listing* is one peer's part of
-//! the directory.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -12,20 +8,18 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use weave_os::time::unix_time;
-use weave_proto::identity::IdentityTable;
-use weave_proto::peer::directory::{Directory, MAX_NAMES, NameEntry};
+use weave_proto::containers::{ContainerTable, ServiceName};
 use weave_reporting::notes::Notes;
 use weave_state_files::data_dir::{DNS_SERVICES, json};
 use weave_state_files::saved::Saved;
 
-use crate::health::{self, HealthReport};
 use crate::services::Services;
 
 /// The minimum interval between two writes, and the time until a failed one is repeated.
 const WRITE_INTERVAL: Duration = Duration::from_millis(200);
-/// How often an unchanged directory is read, so that running services do not expire.
+/// How often an unchanged table is read, so that running services do not expire.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(3600);
-/// The pause after reading the directory is so many times as long as the reading. That bounds the load in a
+/// The pause after reading the table is so many times as long as the reading. That bounds the load in a
 /// large mesh.
 const PAUSE_FACTOR: u32 = 50;
 /// The longest pause. A reading also seems long if the agent was suspended during it.
@@ -37,8 +31,6 @@ const SECONDS_PER_DAY: u64 = 24 * 3600;
 pub struct ServiceRegistry {
     services: watch::Sender<Services>,
     allowed_outside: watch::Sender<BTreeSet<IpAddr>>,
-    /// The health of this node's containers, by the name of their runtime.
-    health: watch::Sender<BTreeMap<&'static str, Vec<HealthReport>>>,
     saved: Saved<Services>,
 }
 
@@ -48,12 +40,7 @@ impl ServiceRegistry {
         let file = DNS_SERVICES.at(data_dir).reporting_to(notes);
         // The status names a damaged file, and the services are learnt again.
         let services = watch::Sender::new(file.load(json).unwrap_or_default());
-        Self {
-            saved: Saved::new(file, &services),
-            services,
-            allowed_outside: watch::Sender::default(),
-            health: watch::Sender::default(),
-        }
+        Self { saved: Saved::new(file, &services), services, allowed_outside: watch::Sender::default() }
     }
 
     /// Replaces the containers of internal networks that a policy lets out. Only these may resolve outside names.
@@ -65,29 +52,9 @@ impl ServiceRegistry {
         self.allowed_outside.borrow().contains(&client)
     }
 
-    /// Adds the marks with the containers' health and then the announcements of services to the names of this
-    /// node's listing, as far as that has room.
-    pub fn announce_in(&self, names: &mut Vec<NameEntry>) {
-        let mut added = health::marks(self.health.borrow().values().flatten(), names);
-        added.extend(self.known().announcements(today()));
-        added.truncate(MAX_NAMES.saturating_sub(names.len()));
-        names.append(&mut added);
-        names.sort_unstable();
-    }
-
-    /// Replaces what a runtime has reported about the health of its containers.
-    pub fn set_health(&self, runtime: &'static str, reports: Vec<HealthReport>) {
-        self.health.send_if_modified(|all| {
-            let current = all.entry(runtime).or_default();
-            let is_changed = *current != reports;
-            *current = reports;
-            is_changed
-        });
-    }
-
-    /// Returns a receiver that reports each later change of a container's health.
-    pub fn subscribe_to_health(&self) -> watch::Receiver<impl Send + Sync + use<>> {
-        self.health.subscribe()
+    /// Returns the services that this node announces.
+    pub fn announcements(&self) -> Vec<ServiceName> {
+        self.known().announcements(today())
     }
 
     /// Returns a receiver that reports each later change of the services.
@@ -99,30 +66,23 @@ impl ServiceRegistry {
         self.services.borrow()
     }
 
-    /// Learns the services of the directory whenever it or the identities change. Never returns.
-    pub(crate) async fn learn(
-        &self,
-        mut directory: watch::Receiver<Directory>,
-        mut identities: watch::Receiver<IdentityTable>,
-    ) {
+    /// Learns the services of the table whenever it changes. Never returns.
+    pub(crate) async fn learn(&self, mut table: watch::Receiver<ContainerTable>) {
         loop {
             let started = Instant::now();
-            // `Server::look_up` also locks the directory, the identities and the services in this order.
-            self.learn_once(&directory.borrow_and_update(), &identities.borrow_and_update());
+            {
+                // `Server::look_up` also locks the table before the services.
+                let table = table.borrow_and_update();
+                self.services.send_if_modified(|services| services.learn(&table, today()));
+            }
             let pause = started.elapsed().saturating_mul(PAUSE_FACTOR).min(MAX_PAUSE);
             sleep(pause).await;
 
             tokio::select! {
-                Ok(()) = directory.changed() => {}
-                Ok(()) = identities.changed() => {}
+                Ok(()) = table.changed() => {}
                 () = sleep(REFRESH_INTERVAL) => {}
             }
         }
-    }
-
-    fn learn_once(&self, directory: &Directory, identities: &IdentityTable) {
-        let listings: Vec<_> = directory.values().map(|peer| peer.listing.as_ref()).collect();
-        self.services.send_if_modified(|services| services.learn(&listings, identities, today()));
     }
 
     /// Saves the services after each change. Never returns.

@@ -4,26 +4,25 @@
 //! Such a name is a *service*. A container never gets another namespace's addresses for a service of its own
 //! namespace.
 //!
-//! A node learns services from the directory. It also *announces*
-//! its own services in its listing, as `db.shop._service` with the address 0.0.0.0. So a node that has never
-//! seen the service run knows it, too.
+//! A node learns services from the table of containers. It also *announces* its own services in its listing. So a node that
+//! has never seen the service run knows it, too.
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
-use weave_proto::identity::{DEFAULT_NAMESPACE, Identified, IdentityTable};
-use weave_proto::peer::directory::{Listing, NameEntry, is_valid_name};
+use weave_proto::containers::{ContainerRecord, ContainerTable, ServiceName};
+use weave_proto::identity::DEFAULT_NAMESPACE;
+use weave_proto::labels::{is_valid_name, is_valid_namespace};
 
 use crate::namespaces::namespace_of;
 
-const ANNOUNCEMENT_SUFFIX: &str = "._service";
 /// For how many days a service is announced and kept after it was last seen. A job may run only once a month.
 const LIFETIME_DAYS: u64 = 35;
 /// The most services that a node announces. The rest of its listing is for containers.
 const MAX_ANNOUNCED: usize = 256;
-/// The most services that are kept although the directory lacks them. Jobs with random names would add them
+/// The most services that are kept although the table lacks them. Jobs with random names would add them
 /// without end.
 const MAX_ABSENT: usize = 10_000;
 
@@ -45,28 +44,8 @@ struct Service<'a> {
     seen: LastSeen,
 }
 
-/// Returns whether an entry is the announcement of a service or the mark with a container's health, and so no
-/// DNS name. Both are among the names, because the released format of a listing has no field for them.
-pub fn is_metadata(entry: &NameEntry) -> bool {
-    announced_service(entry).is_some() || crate::health::is_mark(entry)
-}
-
-pub(crate) fn announcement_name(name: &str, namespace: &str) -> String {
-    format!("{name}.{namespace}{ANNOUNCEMENT_SUFFIX}")
-}
-
-/// Returns the entry for an [`announcement_name`]. It has neither an address nor a container.
-fn announcement(name: String) -> NameEntry {
-    NameEntry { name, address: Ipv4Addr::UNSPECIFIED.into(), container: String::new() }
-}
-
-/// Returns the name and the namespace that an entry announces.
-fn announced_service(entry: &NameEntry) -> Option<(&str, &str)> {
-    if !entry.address.is_unspecified() {
-        return None;
-    }
-    entry.name.strip_suffix(ANNOUNCEMENT_SUFFIX)?.rsplit_once('.')
-}
+/// Names, each with a namespace.
+type Listed<'a> = BTreeSet<(&'a str, Cow<'a, str>)>;
 
 impl Services {
     pub(crate) fn contains(&self, name: &str, namespace: &str) -> bool {
@@ -94,16 +73,16 @@ impl Services {
         Some(namespaces.entry(namespace.to_owned()).or_default())
     }
 
-    /// Adds the services of the directory, and forgets old ones. Returns whether that has changed anything.
-    pub(crate) fn learn(&mut self, listings: &[&Listing], identities: &IdentityTable, today: u64) -> bool {
-        let listed = listed_services(listings, identities);
+    /// Adds the services of the table, and forgets old ones. Returns whether that has changed anything.
+    pub(crate) fn learn(&mut self, table: &ContainerTable, today: u64) -> bool {
+        let listed = listed_services(table);
         let mut is_changed = false;
         for (name, namespace) in &listed {
             if let Some(seen) = self.get_or_insert(name, namespace) {
                 is_changed |= std::mem::replace(&mut seen.in_mesh, today) != today;
             }
         }
-        for container in identities.local.values().flatten() {
+        for container in table.local_identities() {
             let workload = container.workload_name();
             // A container that belongs to no service is its own workload.
             if workload != container.name {
@@ -111,22 +90,17 @@ impl Services {
             }
         }
         // Until the runtimes have reported their containers, it is unknown which namespaces are in use.
-        if !identities.is_starting {
-            is_changed |= self.forget_old(&listed, identities, today);
+        if !table.is_starting {
+            is_changed |= self.forget_old(&listed, table, today);
         }
         is_changed
     }
 
     /// Forgets expired and surplus services. None expires while a container of its namespace runs here, and
     /// may ask for it. Returns whether any was forgotten.
-    fn forget_old(
-        &mut self,
-        listed: &BTreeSet<(&str, String)>,
-        identities: &IdentityTable,
-        today: u64,
-    ) -> bool {
+    fn forget_old(&mut self, listed: &Listed<'_>, table: &ContainerTable, today: u64) -> bool {
         let absent = self.absent_by_priority(listed);
-        let local_containers = identities.local.values().flatten();
+        let local_containers = table.local_identities();
         let in_use: BTreeSet<_> = local_containers.map(|container| container.namespace.as_str()).collect();
         let mut old = Vec::new();
         for (index, Service { name, namespace, seen }) in absent.into_iter().enumerate() {
@@ -148,9 +122,9 @@ impl Services {
 
     /// Returns the services that are not `listed`, first those that are most worth keeping. Small namespaces
     /// come first, so a namespace with many random names displaces only its own.
-    fn absent_by_priority(&self, listed: &BTreeSet<(&str, String)>) -> Vec<Service<'_>> {
+    fn absent_by_priority(&self, listed: &Listed<'_>) -> Vec<Service<'_>> {
         let mut absent: Vec<_> = self.iter().collect();
-        absent.retain(|service| !listed.contains(&(service.name, service.namespace.to_owned())));
+        absent.retain(|service| !listed.contains(&(service.name, service.namespace.into())));
 
         let mut sizes = BTreeMap::<_, usize>::new();
         for service in &absent {
@@ -160,20 +134,23 @@ impl Services {
         absent
     }
 
-    /// Returns the entries that announce this node's services, the most recent first.
-    pub(crate) fn announcements(&self, today: u64) -> Vec<NameEntry> {
-        let mut names = BTreeSet::new();
+    /// Returns the services that this node announces, the most recent first.
+    pub(crate) fn announcements(&self, today: u64) -> Vec<ServiceName> {
+        let mut own = BTreeSet::new();
         for Service { name, namespace, seen } in self.iter() {
             if let Some(day) = seen.on_this_node
                 && !is_expired(day, today)
+                // Peers refuse a listing with an invalid name, which an edited file could have.
+                && is_valid_name(name)
+                && is_valid_namespace(namespace)
             {
-                let announced = announcement_name(name, namespace);
-                if is_valid_name(&announced) {
-                    names.insert((Reverse(day), announced));
-                }
+                own.insert((
+                    Reverse(day),
+                    ServiceName { name: name.to_owned(), namespace: namespace.to_owned() },
+                ));
             }
         }
-        names.into_iter().take(MAX_ANNOUNCED).map(|(_, name)| announcement(name)).collect()
+        own.into_iter().take(MAX_ANNOUNCED).map(|(_, service)| service).collect()
     }
 
     fn iter(&self) -> impl Iterator<Item = Service<'_>> {
@@ -187,27 +164,22 @@ const fn is_expired(day: u64, today: u64) -> bool {
     today.saturating_sub(day) > LIFETIME_DAYS
 }
 
-/// Returns the name and the namespace of each service that the listings have or announce.
-fn listed_services<'a>(listings: &[&'a Listing], identities: &IdentityTable) -> BTreeSet<(&'a str, String)> {
-    let mut services = BTreeSet::new();
-    for Listing { entries, .. } in listings {
-        for entry in &entries.names {
-            if let Some((name, namespace)) = announced_service(entry) {
-                services.insert((name, namespace.to_owned()));
-            } else if !is_name_of_replica(entry, identities)
-                && let Some(namespace) = namespace_of(entry, entries, identities)
-            {
-                services.insert((entry.name.as_str(), namespace));
-            }
-        }
-    }
-    services
+/// Returns the name and the namespace of each service that the nodes run or announce.
+fn listed_services(table: &ContainerTable) -> Listed<'_> {
+    let announced =
+        table.services().keys().map(|service| (service.name.as_str(), service.namespace.as_str().into()));
+    let running = table.names().filter_map(|(name, named)| {
+        let record = named.record.as_ref().filter(|record| !is_name_of_replica(name, record))?;
+        Some((name, namespace_of(record)?))
+    });
+    announced.chain(running).collect()
 }
 
 /// Returns whether Compose has made up the name for one container, as `shop-db-1`. No other project has such
 /// a name.
-fn is_name_of_replica(entry: &NameEntry, identities: &IdentityTable) -> bool {
-    let Identified::Known(identity) = identities.of(entry.address) else { return false };
-    identity.name == entry.name
-        && entry.name.starts_with(&format!("{}-{}-", identity.namespace, identity.workload_name()))
+fn is_name_of_replica(name: &str, record: &ContainerRecord) -> bool {
+    record.identity.as_ref().is_some_and(|identity| {
+        identity.name == name
+            && name.starts_with(&format!("{}-{}-", identity.namespace, identity.workload_name()))
+    })
 }

@@ -1,8 +1,8 @@
-//! Answers DNS queries from the directory. It has no socket and no clock.
+//! Answers DNS queries from the table of containers. It has no socket and no clock.
 //!
-//! A *listing* is one peer's part of the directory. For the containers' domain and reverse queries about
+//! For the containers' domain and reverse queries about
 //! their addresses, this module always answers, if only with NXDOMAIN. Other queries go to the host's
-//! resolvers unless the directory has the name.
+//! resolvers unless the table has the name.
 
 use std::cmp::Reverse;
 use std::net::IpAddr;
@@ -12,12 +12,11 @@ use hickory_proto::rr::rdata::{PTR, SOA};
 use hickory_proto::rr::{DNSClass, Name, RData, Record, RecordType};
 use weave_proto::Cidr;
 use weave_proto::addr::family_bits;
-use weave_proto::peer::directory::Listing;
+use weave_proto::containers::Named;
 
 use crate::domain::Domain;
 use crate::health::prefer_healthy;
 use crate::scope::{HOST_NAME_SUFFIX, Meaning, Scope};
-use crate::services::is_metadata;
 
 /// The longest answer by UDP with EDNS in bytes. It fits into the smallest packet of IPv6.
 pub(crate) const MAX_UDP_ANSWER: u16 = 1232;
@@ -38,7 +37,7 @@ pub struct Zone {
     pub ttl: u32,
 }
 
-/// What the directory has for a name.
+/// What the table has for a name.
 struct Found {
     /// The DNS records of all types.
     records: Vec<RData>,
@@ -71,14 +70,13 @@ impl<'a> QueryName<'a> {
     }
 
     /// Returns whether this name is in the domain, and a parent of other names.
-    fn has_names_below(self, listings: &[&Listing]) -> bool {
+    fn has_names_below(self, scope: &Scope<'_>) -> bool {
         let parent = match self {
             Self::Apex => return true,
             Self::Relative(parent) => parent,
             Self::Outside(_) => return false,
         };
-        let mut entries = listings.iter().flat_map(|listing| &listing.entries.names);
-        entries.any(|entry| entry.name.strip_suffix(parent).is_some_and(|rest| rest.ends_with('.')))
+        scope.names().any(|(name, _)| name.strip_suffix(parent).is_some_and(|rest| rest.ends_with('.')))
     }
 }
 
@@ -119,7 +117,7 @@ impl Zone {
         // NXDOMAIN says that no name below this one exists either (RFC 8020), so a parent gets an empty
         // answer. A namespace such as `shop` does not count as a parent. After an empty answer for
         // `shop.weave.local`, musl would not try its other search domains for a host `shop`.
-        let exists = !records.is_empty() || name.has_names_below(scope.listings);
+        let exists = !records.is_empty() || name.has_names_below(scope);
         let code = if exists { ResponseCode::NoError } else { ResponseCode::NXDomain };
 
         let mut answer = response(request, code);
@@ -162,7 +160,7 @@ impl Zone {
         let asks_for_address = matches!(query.query_type, RecordType::A | RecordType::AAAA);
         let is_authoritative = name.is_in_domain() || (asks_for_address && meaning.is_some());
         let addresses = meaning.map(Meaning::into_addresses).unwrap_or_default();
-        let addresses = prefer_healthy(Vec::from_iter(addresses), scope.listings);
+        let addresses = prefer_healthy(Vec::from_iter(addresses), scope.table);
         Found { records: addresses.into_iter().map(RData::from).collect(), is_authoritative }
     }
 
@@ -170,7 +168,7 @@ impl Zone {
     fn find_reverse(&self, address: IpAddr, scope: &Scope<'_>, ranges: &[Cidr]) -> Found {
         let node = scope.nodes.get(&address).map(String::as_str);
         let mut records = Vec::new();
-        if let Some(name) = reverse_name(address, scope.listings).or(node)
+        if let Some(name) = reverse_name(address, scope.names()).or(node)
             && let Some(name) = self.absolute(name)
         {
             records.push(RData::PTR(PTR(name)));
@@ -206,14 +204,14 @@ fn reverse_address(name: &Name) -> Option<IpAddr> {
 ///
 /// Names of containers come first, and of these the longest. With Compose, that is the container's own:
 /// `shop-db-1`, not `db`.
-pub(crate) fn reverse_name<'a>(address: IpAddr, listings: &[&'a Listing]) -> Option<&'a str> {
-    let entries = listings.iter().flat_map(|listing| &listing.entries.names);
-    let entries = entries.filter(|entry| {
-        entry.address == address && !is_metadata(entry) && !entry.name.ends_with(HOST_NAME_SUFFIX)
-    });
-    let best =
-        entries.min_by_key(|entry| (entry.container.is_empty(), Reverse(entry.name.len()), &entry.name));
-    best.map(|entry| entry.name.as_str())
+pub(crate) fn reverse_name<'a>(
+    address: IpAddr,
+    names: impl Iterator<Item = (&'a str, &'a Named)>,
+) -> Option<&'a str> {
+    let names = names.filter(|(name, named)| named.address == address && !name.ends_with(HOST_NAME_SUFFIX));
+    names
+        .min_by_key(|&(name, named)| (named.record.is_none(), Reverse(name.len()), name))
+        .map(|(name, _)| name)
 }
 
 /// Returns a name in lower case and without the final dot. A dot inside a label becomes a character that no

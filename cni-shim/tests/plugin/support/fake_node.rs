@@ -7,6 +7,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use weave_cni_server::{AddressAllocator, AddressError, BridgeInfo, PortManager};
 use weave_ipam::{Allocation, PortPlan};
 use weave_proto::addr::{address_at, position};
+use weave_proto::containers::Declaration;
+use weave_proto::labels::ContainerLabels;
 use weave_proto::local::cni::{AttachmentKey, PodPort};
 
 /// Assigns consecutive addresses. It never assigns a freed address again.
@@ -159,6 +161,10 @@ impl PortManager for FakePorts {
 
     async fn wait_for_bridge(&self) -> Result<BridgeInfo, String> {
         self.bridge()
+    }
+
+    fn admit(&self, _: &[Declaration], _: &ContainerLabels) -> Result<(), Self::Error> {
+        Ok(())
     }
 
     async fn attach(&self, port: PodPort, _: Option<String>) -> Result<(), String> {

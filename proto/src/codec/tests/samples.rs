@@ -7,10 +7,13 @@ use proptest::collection::{btree_map, btree_set, vec};
 use proptest::option;
 use proptest::prelude::*;
 
+use crate::containers::Item;
 use crate::local::control::{Failure, FailureCode};
 use crate::peer::checkpoint::{
     Base, Checkpoint, CheckpointState, ImportedEntry, Opinion, Owner, SignedCheckpoint, Stance,
 };
+use crate::peer::containers::ContainerListing;
+use crate::peer::directory::{Changes, Difference};
 use crate::peer::directory::{DirectoryMessage, Entries, Listing, NameEntry};
 use crate::peer::exits::{ExitListing, ExitReport, Uplink};
 use crate::peer::ipam::{
@@ -70,6 +73,12 @@ pub(super) fn pinned() -> Vec<(&'static str, Message)> {
         ("directory_request", Message::Directory(DirectoryMessage::Request(vec![name(1)]))),
         ("directory_summary", Message::Directory(DirectoryMessage::Summary(7))),
         ("labels", Message::Labels(DirectoryMessage::Listing(Box::new(labels())))),
+        ("containers", Message::Containers(DirectoryMessage::Listing(Box::new(containers())))),
+        ("containers_changes", Message::Containers(DirectoryMessage::Changes(Box::new(container_changes())))),
+        (
+            "containers_request",
+            Message::Containers(DirectoryMessage::ChangesRequest(vec![containers().stamp()])),
+        ),
         ("settings", Message::Settings(DirectoryMessage::Listing(Box::new(settings())))),
         ("exits", Message::Exits(DirectoryMessage::Listing(Box::new(exits())))),
         ("routed", Message::Routed(routed())),
@@ -221,6 +230,30 @@ pub(super) fn labels() -> Listing<NodeLabels> {
         tcp_port: Some(443),
     };
     Listing { owner: name(1), uid: PeerUid(3), version: GossipVersion(700), entries, signature: signature(1) }
+}
+
+fn containers() -> Listing<ContainerListing> {
+    let web = serde_json::json!({
+        "type": "container",
+        "id": "0123456789ab",
+        "identity": {"namespace": "shop", "name": "web", "labels": {"tier": "front"}},
+        "addresses": [{"address": "10.32.0.9", "network": "back"}],
+        "networks": [{"name": "back", "is_internal": true}],
+        "cni_network": "weave",
+        "names": [{"name": "web", "address": "10.32.0.9"}],
+        "health": "starting",
+        "ports": [{"protocol": "tcp", "host_address": null, "host_port": 8080, "container_port": 80, "count": 1}],
+    });
+    let printer = serde_json::json!({"type": "name", "name": "printer", "address": "192.0.2.7"});
+    let service = serde_json::json!({"type": "service", "name": "db", "namespace": "shop"});
+    let items = [web, printer, service].map(|item| serde_json::from_value::<Item>(item).unwrap().into());
+    labels().with_entries(ContainerListing { serial: 9, items: items.into() })
+}
+
+fn container_changes() -> Changes<ContainerListing> {
+    let difference = Difference { removed: vec![2], added: containers().entries };
+    let base = VersionStamp { version: GossipVersion(699), ..containers().stamp() };
+    Changes { base, listing: containers().with_entries(difference) }
 }
 
 fn settings() -> Listing<ListedSettings> {

@@ -21,6 +21,7 @@ mod policy_dir;
 mod printed_names;
 mod proxy_recipe;
 mod published_ports;
+mod records;
 mod rollout;
 mod second_default_route;
 mod secondary_network;

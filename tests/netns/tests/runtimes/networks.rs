@@ -457,3 +457,34 @@ fn committed_image_does_not_move_a_container_into_its_project() {
         wait_warning(a, "its image has the label that names its namespace", true)
     });
 }
+
+#[test]
+#[ignore = "needs podman: make test-system"]
+fn node_cannot_open_an_internal_network_and_leaving_one_keeps_the_names() {
+    run_in_lab(|lab| {
+        let [a, b] = &two_nodes(lab, Version::Today, false)?;
+        let image = image(lab)?;
+        let (one, two) = (Podman::with_netavark(a, &image)?, Podman::with_netavark(b, &image)?);
+        create_podman_networks(a, &one)?;
+        one.container("api", "front,back", &[])?;
+        wait_output(b, "dns-lookup api", &["10."])?;
+
+        let folders = [("runDir", b.run_dir()), ("dataDir", b.data_dir())];
+        let [run_dir, data_dir] = folders.map(|(option, path)| format!("--opt={option}={}", path.display()));
+        two.run(&["network", "create", "--driver=weave", &run_dir, &data_dir, "back"])?;
+        let refusal =
+            two.container("replica", "back", &[]).err().map(|error| format!("{error:#}")).unwrap_or_default();
+        ensure!(refusal.contains("the network back is internal on a"), "{refusal}");
+
+        for network in ["front", "back", "front"] {
+            one.run(&["network", "disconnect", network, "api"])?;
+            let text = one.exec("api", &["/bin/busybox", "cat", "/etc/resolv.conf"])?;
+            let server =
+                text.lines().find_map(|line| line.strip_prefix("nameserver ")).context(text.clone())?;
+            let ask = || one.ns("api")?.run(&format!("dig -r +short +timeout=3 @{server} api.weave.local"));
+            until("it resolves its name", ask, |answer| answer.starts_with("10."))?;
+            one.run(&["network", "connect", network, "api"])?;
+        }
+        Ok(())
+    });
+}

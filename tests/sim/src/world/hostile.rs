@@ -29,6 +29,7 @@ pub(super) fn variants(message: &Message) -> Vec<Message> {
         Message::Query(query) => extremes(query).into_iter().map(Message::Query).collect(),
         Message::Directory(message) => extremes(message).into_iter().map(Message::Directory).collect(),
         Message::Labels(message) => extremes(message).into_iter().map(Message::Labels).collect(),
+        Message::Containers(message) => extremes(message).into_iter().map(Message::Containers).collect(),
         Message::Settings(message) => extremes(message).into_iter().map(Message::Settings).collect(),
         Message::Exits(message) => extremes(message).into_iter().map(Message::Exits).collect(),
         Message::Members(message) => extremes(message).into_iter().map(Message::Members).collect(),

@@ -1,6 +1,7 @@
 //! Simulations of whole control planes, with one virtual clock.
 
 mod churn;
+mod containers;
 mod directory;
 mod faults;
 mod large;

@@ -5,6 +5,8 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use weave_ipam::Answer;
+use weave_proto::containers::Item;
+use weave_proto::networks::{Network, network_labels};
 use weave_proto::peer::directory::Listing;
 use weave_proto::peer::labels::{LabelledContainer, NodeLabels};
 use weave_proto::peer::{Message, PodAddress};
@@ -56,8 +58,7 @@ fn member_can_label_only_its_own_addresses() {
     world.set_labels(2, labels(&[]));
     world.step(Step::Wait(Duration::from_secs(1)));
     assert_eq!(labelled_addresses(&world, 2), [own]);
-    let extra_addresses = world.control_plane(2).expect("an agent").labelling_peers().into_values();
-    assert_eq!(extra_addresses.collect::<Vec<_>>(), [[own]]);
+    assert_eq!(world.control_plane(2).expect("an agent").peer_extra_addresses(), [own.into()].into());
     // Only the first node has no policies.
     assert_eq!(
         world
@@ -98,7 +99,7 @@ fn labels(addresses: &[Ipv4Addr]) -> NodeLabels {
         address,
         namespace: "shop".to_owned(),
         name: "web".to_owned(),
-        labels: [("role".to_owned(), "trusted".to_owned())].into(),
+        labels: network_labels(&[Network::default()]),
     };
     NodeLabels {
         policies: Some(7),
@@ -109,9 +110,15 @@ fn labels(addresses: &[Ipv4Addr]) -> NodeLabels {
 }
 
 fn labelled_addresses(world: &World, at: NodeIndex) -> Vec<Ipv4Addr> {
-    let table =
-        world.control_plane(at).map(|control_plane| control_plane.remote_identities()).unwrap_or_default();
-    table.remote().map(|(_, container)| container.address).collect()
+    let mut addresses = Vec::new();
+    for peer in world.control_plane(at).into_iter().flat_map(|it| it.peer_containers().into_values()) {
+        for listed in peer.items() {
+            let Item::Container(record) = listed.item() else { continue };
+            addresses
+                .extend(record.addresses.iter().map(|own| own.address).filter(|&it| peer.owns(it.into())));
+        }
+    }
+    addresses
 }
 
 fn start(world: &mut World) {

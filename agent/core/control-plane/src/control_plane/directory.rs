@@ -1,11 +1,12 @@
-//! Replicates a directory: one signed listing per peer. One directory has the DNS names and multicast groups,
-//! and others have the labels of containers, the settings that peers compare, and the uplinks of exit nodes.
+//! Replicates a directory: one signed listing per peer. [`Directories`](super::directories::Directories) has all of them.
 //!
 //! * **Publish.** A peer sends its new listing to all neighbours.
 //! * **Announce.** Each of those sends only the listing's version to its other neighbours, as *news*. A peer
 //!   that lacks this version requests the listing from the first neighbour that announces it.
 //! * **Compare.** A new link gets all versions. At intervals, one neighbour gets a *summary*: a hash of all
 //!   versions. If its own hash differs, it replies with its versions.
+//!
+//! The listings of containers are long, so a peer sends only their changes if the receiver has a recent version.
 //!
 //! The *owner* of a listing is the peer that signed it. A listing stays as long as the topology knows its
 //! owner, because pods run on while their agent is down. An empty directory starts no exchange.
@@ -19,7 +20,7 @@ use std::time::Instant;
 
 use weave_proto::PeerName;
 use weave_proto::codec::listing_text;
-use weave_proto::peer::directory::{Directory, ListedPeer, Listing};
+use weave_proto::peer::directory::{Changes, Directory, ListedPeer, Listing};
 use weave_proto::peer::{DirectoryMessage, GossipVersion, Signer, VersionStamp};
 use weave_topology::{LinkId, Topology};
 
@@ -31,6 +32,8 @@ use crate::Output;
 const EMPTY_SUMMARY: u64 = 0;
 /// The most entries of all other peers: two per pod of the largest Kubernetes cluster.
 const MAX_ENTRIES: usize = 300_000;
+/// How many earlier listings of each peer are kept, to send the changes since. They share most of their memory.
+const MAX_EARLIER: usize = 4;
 
 /// The parts of the control plane that a directory uses.
 pub(super) struct Mesh<'a> {
@@ -62,6 +65,8 @@ pub(super) struct DirectoryState<C> {
     signer: Arc<dyn Signer>,
     /// The newest listing of each peer, with that of this one.
     listings: Directory<C>,
+    /// The listings before those, the oldest first. Empty in a directory without differences.
+    earlier: BTreeMap<PeerName, Vec<Arc<Listing<C>>>>,
     /// The number of entries of other peers.
     others_entries: usize,
     /// What this peer lists. `None` until the agent knows it.
@@ -89,6 +94,7 @@ impl<C: Replicated> DirectoryState<C> {
             me,
             signer,
             listings: Directory::new(),
+            earlier: BTreeMap::new(),
             others_entries: 0,
             own_entries: None,
             has_earlier_listing: false,
@@ -155,8 +161,13 @@ impl<C: Replicated> DirectoryState<C> {
 
     /// Sets what this peer lists. It must be valid.
     pub(super) fn set_own(&mut self, mesh: &mut Mesh<'_>, entries: C) {
+        let has_changed = self.own_entries.as_ref() != Some(&entries);
         self.own_entries = Some(entries);
-        self.renew_own_listing(mesh);
+        if C::REPORTS_OWN {
+            self.renew_own_listing(mesh);
+        } else if has_changed {
+            self.own_timer.on_new_listing();
+        }
     }
 
     /// Makes a new own listing if the entries or this peer's UID have changed.
@@ -192,9 +203,16 @@ impl<C: Replicated> DirectoryState<C> {
         }
 
         if self.own_timer.due().is_some_and(|due| due <= now) {
-            self.own_timer.on_sent(now);
-            for link in mesh.links() {
-                self.send_listing(mesh, link, self.me);
+            self.renew_own_listing(mesh);
+            self.own_timer.on_sent(now + C::PUBLISH_INTERVAL);
+            let previous = self.earlier.get(&self.me).and_then(|earlier| earlier.last());
+            if let Some(message) = self.listing_message(self.me, previous.map(|listing| listing.stamp())) {
+                let topology = mesh.topology;
+                for (peer, link) in topology.links() {
+                    if topology.known_peer(peer).is_none_or(|peer| peer.features.has(C::FEATURES)) {
+                        mesh.send(link, message.clone());
+                    }
+                }
             }
         }
 
@@ -282,7 +300,7 @@ impl<C: Replicated> DirectoryState<C> {
     pub(super) fn update_peer(&mut self, mesh: &mut Mesh<'_>, peer: PeerName, now: Instant) {
         let is_listable = self.is_listable(mesh, peer);
         if is_listable && let Some(wanted) = self.wanted.get(&peer) {
-            mesh.send::<C>(wanted.announced_on, DirectoryMessage::Request(vec![peer]));
+            self.request(mesh, wanted.announced_on, vec![peer]);
         }
         if peer == self.me {
             return;
@@ -313,10 +331,15 @@ impl<C: Replicated> DirectoryState<C> {
 
     /// Replaces the listing of a peer, or removes it for `None`, and outputs the change.
     fn store_and_report(&mut self, mesh: &mut Mesh<'_>, peer: PeerName, listed: Option<ListedPeer<C>>) {
-        if let Some(old) = self.listings.remove(&peer)
-            && peer != self.me
-        {
-            self.others_entries -= old.listing.entries.count();
+        if let Some(old) = self.listings.remove(&peer) {
+            if peer != self.me {
+                self.others_entries -= old.listing.entries.count();
+            }
+            match &listed {
+                Some(new) if new.listing.stamp() != old.listing.stamp() => self.keep_earlier(old.listing),
+                Some(_) => {}
+                None => drop(self.earlier.remove(&peer)),
+            }
         }
         if let Some(new) = &listed {
             if peer != self.me {
@@ -336,9 +359,40 @@ impl<C: Replicated> DirectoryState<C> {
         }
     }
 
-    fn send_listing(&self, mesh: &mut Mesh<'_>, link: LinkId, owner: PeerName) {
-        if let Some(listed) = self.listings.get(&owner) {
-            mesh.send(link, DirectoryMessage::Listing(Box::new(Listing::clone(&listed.listing))));
+    fn keep_earlier(&mut self, listing: Arc<Listing<C>>) {
+        if C::HAS_DIFFERENCES {
+            let earlier = self.earlier.entry(listing.owner).or_default();
+            earlier.push(listing);
+            earlier.drain(..earlier.len().saturating_sub(MAX_EARLIER));
+        }
+    }
+
+    /// Returns the message with a peer's listing, for a receiver that has the version `base`.
+    fn listing_message(&self, owner: PeerName, base: Option<VersionStamp>) -> Option<DirectoryMessage<C>> {
+        let listing = &self.listings.get(&owner)?.listing;
+        let mut earlier = self.earlier.get(&owner).into_iter().flatten();
+        Some(match earlier.find(|earlier| Some(earlier.stamp()) == base) {
+            Some(base) => {
+                let listing = listing.with_entries(listing.entries.difference_from(&base.entries));
+                DirectoryMessage::Changes(Box::new(Changes { base: base.stamp(), listing }))
+            }
+            None => DirectoryMessage::Listing(Box::new(Listing::clone(listing))),
+        })
+    }
+
+    /// Requests the listings of these peers, or their changes.
+    fn request(&self, mesh: &mut Mesh<'_>, link: LinkId, mut owners: Vec<PeerName>) {
+        let mut known = Vec::new();
+        owners.retain(|owner| {
+            let listed = self.listings.get(owner).filter(|_| C::HAS_DIFFERENCES);
+            known.extend(listed.map(|listed| listed.listing.stamp()));
+            listed.is_none()
+        });
+        if !owners.is_empty() {
+            mesh.send::<C>(link, DirectoryMessage::Request(owners));
+        }
+        if !known.is_empty() {
+            mesh.send::<C>(link, DirectoryMessage::ChangesRequest(known));
         }
     }
 }

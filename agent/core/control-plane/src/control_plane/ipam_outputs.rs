@@ -33,10 +33,8 @@ impl ControlPlane {
             Event::Reply { request, result } => self.on_reply(request, result),
             Event::RangesChanged => {
                 self.unpublished.note_ranges();
-                // Labels count only for the addresses of the peer that lists them.
-                if !self.directories.labels.listings().is_empty() {
-                    self.outputs.push_back(Output::LabelsChanged);
-                }
+                // Containers count only at the addresses of the peer that lists them.
+                self.outputs.push_back(Output::LabelsChanged);
             }
             Event::Lost(allocations) => {
                 if allocations.iter().any(|lost| lost.key == AttachmentKey::expose()) {

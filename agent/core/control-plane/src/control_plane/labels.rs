@@ -1,14 +1,12 @@
-//! Shares the labels of containers, by which network policies select them without Kubernetes, and the peers'
-//! TCP ports.
+//! Shares what peers list about their nodes: the hash of their policies, their extra addresses and their TCP port.
 //!
-//! Both are in one signed *listing* per peer, which a [directory](super::directory) replicates.
+//! These are in one signed *listing* per peer, which a [directory](super::directory) replicates.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Instant;
 
-use weave_proto::identity::IdentityTable;
 use weave_proto::peer::Features;
 use weave_proto::peer::directory::Listing;
 use weave_proto::peer::labels::NodeLabels;
@@ -18,15 +16,15 @@ use super::ControlPlane;
 use super::directory::Mesh;
 
 impl ControlPlane {
-    /// Sets the labels of this node's containers, the hash of its policies, and its TCP port. They must be
-    /// valid.
+    /// Sets what this peer lists about its node. It must be valid.
     pub fn set_labels(&mut self, labels: NodeLabels, now: Instant) {
         self.directories.labels.set_own(&mut Mesh::new(&self.topology, &mut self.outputs), labels);
+        self.update_old_listings();
         self.run_until_idle(now);
     }
 
-    /// Adds the listings that an earlier run has saved. With them, policies know the containers of a peer
-    /// before a link leads to it.
+    /// Adds the listings that an earlier run has saved. With them, the agent knows a peer's policies before
+    /// a link leads to it.
     pub fn restore_labels(&mut self, listings: Vec<Listing<NodeLabels>>, now: Instant) {
         let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
         for listing in listings {
@@ -38,30 +36,6 @@ impl ControlPlane {
     pub fn label_listings(&self) -> Vec<Arc<Listing<NodeLabels>>> {
         let others = self.directories.labels.listings().values().filter(|peer| peer.listing.owner != self.me);
         others.map(|peer| Arc::clone(&peer.listing)).collect()
-    }
-
-    /// Returns a table with the containers of the other peers.
-    pub fn remote_identities(&self) -> IdentityTable {
-        let mut table = IdentityTable::default();
-        for listing in self.label_listings() {
-            table.add_listing(&listing, |address| self.ipam.owner_of(address) == Some(listing.owner));
-        }
-        let separating = self.topology.known_peers().filter(|peer| peer.features.has(Features::NETWORKS));
-        table.separating_peers = separating.map(|peer| peer.name).collect();
-        table
-    }
-
-    /// Returns the other peers that enforce policies, and therefore list the labels of their containers.
-    /// Each comes with the extra addresses of its node, except those outside its own ranges.
-    pub fn labelling_peers(&self) -> BTreeMap<PeerName, Vec<IpAddr>> {
-        let mut peers = BTreeMap::new();
-        for listing in self.label_listings() {
-            if listing.entries.policies.is_none() {
-                continue;
-            }
-            peers.insert(listing.owner, self.owned_extra_addresses(&listing).collect());
-        }
-        peers
     }
 
     /// Returns the other peers that enforce policies, each with the hash of these. Unreachable peers count,
@@ -94,7 +68,7 @@ impl ControlPlane {
     }
 
     /// Returns the extra addresses of all other nodes.
-    pub(super) fn peer_extra_addresses(&self) -> BTreeSet<IpAddr> {
+    pub fn peer_extra_addresses(&self) -> BTreeSet<IpAddr> {
         let listings = self.directories.labels.listings().values().map(|peer| &peer.listing);
         let others = listings.filter(|listing| listing.owner != self.me);
         others.flat_map(|listing| self.owned_extra_addresses(listing)).collect()

@@ -23,6 +23,11 @@ impl ControlPlane {
                 let result = self.directories.names.handle_message(mesh, link, message, now);
                 self.note_if_rejected(from, result);
             }
+            (Message::Containers(message), Some(from)) => {
+                let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
+                let result = self.directories.containers.handle_message(mesh, link, message, now);
+                self.note_if_rejected(from, result);
+            }
             (Message::Labels(message), Some(from)) => {
                 self.note_if_listing(&message);
                 let mesh = &mut Mesh::new(&self.topology, &mut self.outputs);
@@ -45,6 +50,7 @@ impl ControlPlane {
                 Message::Ipam(_)
                 | Message::Donations(_)
                 | Message::Directory(_)
+                | Message::Containers(_)
                 | Message::Labels(_)
                 | Message::Settings(_)
                 | Message::Exits(_),

@@ -1,13 +1,15 @@
 //! What differs between the directories: their messages, their outputs, and their names in errors.
 
 use std::fmt;
+use std::time::Duration;
 
 use weave_proto::PeerName;
+use weave_proto::peer::containers::ContainerListing;
 use weave_proto::peer::directory::{Content, Entries, ListedPeer};
 use weave_proto::peer::exits::ExitListing;
 use weave_proto::peer::labels::NodeLabels;
 use weave_proto::peer::settings::ListedSettings;
-use weave_proto::peer::{DirectoryMessage, Message};
+use weave_proto::peer::{DirectoryMessage, Features, Message};
 
 use crate::Output;
 
@@ -17,8 +19,12 @@ pub(super) trait Replicated: Content {
 
     fn message(message: DirectoryMessage<Self>) -> Message;
 
-    /// Whether a change of this peer's own listing has an output, too.
+    /// Whether a change of this peer's own listing has an output, too. If not, the listing is signed only when it is sent.
     const REPORTS_OWN: bool = true;
+    /// What a neighbour needs to get listings that it has not requested. It would close the link over a long unknown message.
+    const FEATURES: Features = Features(0);
+    /// The minimum interval between two listings that a peer sends. All changes in this time share the next one.
+    const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 
     /// Returns the output that reports a new or a dropped listing. `None` if only the control plane reads the
     /// directory.
@@ -43,6 +49,22 @@ impl Replicated for NodeLabels {
 
     fn message(message: DirectoryMessage<Self>) -> Message {
         Message::Labels(message)
+    }
+
+    fn output(_: PeerName, _: Option<ListedPeer<Self>>) -> Option<Output> {
+        Some(Output::LabelsChanged)
+    }
+}
+
+impl Replicated for ContainerListing {
+    const KIND: DirectoryKind = DirectoryKind::Containers;
+    const FEATURES: Features = Features::RECORDS;
+    const REPORTS_OWN: bool = false;
+    /// A new container's names follow its labels within milliseconds, and only the changes are sent.
+    const PUBLISH_INTERVAL: Duration = Duration::from_millis(25);
+
+    fn message(message: DirectoryMessage<Self>) -> Message {
+        Message::Containers(message)
     }
 
     fn output(_: PeerName, _: Option<ListedPeer<Self>>) -> Option<Output> {
@@ -78,6 +100,7 @@ impl Replicated for ExitListing {
 #[derive(Debug, Clone, Copy)]
 pub(super) enum DirectoryKind {
     Names,
+    Containers,
     Labels,
     Settings,
     Exits,
@@ -87,6 +110,7 @@ impl fmt::Display for DirectoryKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Names => "names and groups",
+            Self::Containers => "containers",
             Self::Labels => "labels",
             Self::Settings => "settings",
             Self::Exits => "uplinks",
@@ -111,6 +135,9 @@ impl fmt::Display for ListingError {
             }
             Self::TooMany(DirectoryKind::Names) => {
                 f.write_str("the mesh has too many names and multicast groups")
+            }
+            Self::TooMany(DirectoryKind::Containers) => {
+                f.write_str("the mesh has too many containers and labels")
             }
             Self::TooMany(DirectoryKind::Labels) => f.write_str("the mesh has too many labels of containers"),
             Self::TooMany(kind @ (DirectoryKind::Settings | DirectoryKind::Exits)) => {

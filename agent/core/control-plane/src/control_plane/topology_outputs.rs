@@ -38,6 +38,7 @@ impl ControlPlane {
                 self.persist(StoreOp::Peers(peers));
                 // The features of a peer decide what its listing means.
                 self.outputs.push_back(Output::LabelsChanged);
+                self.follow_older_peers();
             }
             Event::PeersGivenUp(peers) => self.on_peers_given_up(peers),
             Event::PeersChanged(peers) => {

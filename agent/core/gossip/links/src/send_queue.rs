@@ -17,7 +17,7 @@
 //! | `AdvertisementRequest` | each name once | [`MAX_PEERS`] |
 //! | `News` | the last version of each peer | [`MAX_PEERS`] |
 //! | `Digest`, `Summary` | the newest of each | one of each |
-//! | `Directory`, `Labels`, `Settings` | the newest listing and version of each peer, each request once, the newest summary | [`MAX_PEERS`] |
+//! | `Directory`, `Containers`, `Labels`, `Settings` | the newest listing, changes and version of each peer, each request once, the newest summary | [`MAX_PEERS`] |
 //! | `Query` | all, in order; a full queue drops the oldest | [`MAX_QUERY_BYTES`] |
 //!
 //! [`SendQueue::pop_next`] has the exact order of sending. Member lists come first, then requests that a pod
@@ -32,7 +32,8 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::{discriminant, take};
 
-use weave_proto::peer::directory::{DirectoryMessage, Entries, Listing};
+use weave_proto::peer::containers::ContainerListing;
+use weave_proto::peer::directory::{Changes, DirectoryMessage, Entries, Listing};
 use weave_proto::peer::exits::ExitListing;
 use weave_proto::peer::ipam::{Donation, MAX_DONATIONS};
 use weave_proto::peer::labels::NodeLabels;
@@ -92,6 +93,7 @@ pub struct SendQueue {
     digest: Option<Digest>,
     summary: Option<Summary>,
     directory: DirectoryQueue<Entries>,
+    containers: DirectoryQueue<ContainerListing>,
     labels: DirectoryQueue<NodeLabels>,
     settings: DirectoryQueue<ListedSettings>,
     exits: DirectoryQueue<ExitListing>,
@@ -116,6 +118,7 @@ impl SendQueue {
                 self.dropped += push_limited(&mut self.announcements, pods, MAX_ANNOUNCEMENTS);
             }
             Message::Directory(message) => self.directory.push(message),
+            Message::Containers(message) => self.containers.push(message),
             Message::Labels(message) => self.labels.push(message),
             Message::Settings(message) => self.settings.push(message),
             Message::Exits(message) => self.exits.push(message),
@@ -161,6 +164,7 @@ impl SendQueue {
         !self.donations.is_empty()
             || !self.versions.news.is_empty()
             || !self.directory.versions.news.is_empty()
+            || !self.containers.versions.news.is_empty()
             || !self.labels.versions.news.is_empty()
             || !self.settings.versions.news.is_empty()
             || !self.exits.versions.news.is_empty()
@@ -185,6 +189,7 @@ impl SendQueue {
             .or_else(|| self.summary.take().map(Message::Summary))
             .or_else(|| self.settings.pop(policy).map(Message::Settings))
             .or_else(|| self.exits.pop(policy).map(Message::Exits))
+            .or_else(|| self.containers.pop(policy).map(Message::Containers))
             .or_else(|| self.labels.pop(policy).map(Message::Labels))
             .or_else(|| self.directory.pop(policy).map(Message::Directory))
             .or_else(|| self.pop_query().map(Message::Query))
@@ -278,9 +283,7 @@ impl VersionQueue {
     /// Replaces the stamps of known peers, and adds those of others up to [`MAX_PEERS`].
     fn push_news(&mut self, stamps: Vec<VersionStamp>) {
         for stamp in stamps {
-            if self.news.len() < MAX_PEERS || self.news.contains_key(&stamp.name) {
-                self.news.insert(stamp.name, stamp);
-            }
+            insert_limited(&mut self.news, stamp.name, stamp);
         }
     }
 
@@ -303,6 +306,9 @@ impl VersionQueue {
 #[derive(Debug, Default)]
 struct DirectoryQueue<C> {
     listings: BTreeMap<PeerName, Box<Listing<C>>>,
+    /// If these replace unsent ones, the receiver lacks their base, and requests what it needs.
+    changes: BTreeMap<PeerName, Box<Changes<C>>>,
+    requested_changes: BTreeMap<PeerName, VersionStamp>,
     versions: VersionQueue,
     summary: Option<u64>,
 }
@@ -310,10 +316,13 @@ struct DirectoryQueue<C> {
 impl<C> DirectoryQueue<C> {
     fn push(&mut self, message: DirectoryMessage<C>) {
         match message {
-            DirectoryMessage::Listing(listing) => {
-                let replaces_older = self.listings.contains_key(&listing.owner);
-                if replaces_older || self.listings.len() < MAX_PEERS {
-                    self.listings.insert(listing.owner, listing);
+            DirectoryMessage::Listing(listing) => insert_limited(&mut self.listings, listing.owner, listing),
+            DirectoryMessage::Changes(changes) => {
+                insert_limited(&mut self.changes, changes.listing.owner, changes)
+            }
+            DirectoryMessage::ChangesRequest(stamps) => {
+                for stamp in stamps {
+                    insert_limited(&mut self.requested_changes, stamp.name, stamp);
                 }
             }
             DirectoryMessage::Request(names) => self.versions.push_request(names),
@@ -325,9 +334,21 @@ impl<C> DirectoryQueue<C> {
     fn pop(&mut self, policy: NewsPolicy) -> Option<DirectoryMessage<C>> {
         let request = self.versions.pop_request().map(DirectoryMessage::Request);
         request
+            .or_else(|| {
+                let stamps = Vec::from_iter(take(&mut self.requested_changes).into_values());
+                (!stamps.is_empty()).then_some(DirectoryMessage::ChangesRequest(stamps))
+            })
             .or_else(|| self.listings.pop_first().map(|(_, listing)| DirectoryMessage::Listing(listing)))
+            .or_else(|| self.changes.pop_first().map(|(_, changes)| DirectoryMessage::Changes(changes)))
             .or_else(|| self.versions.pop_news(policy).map(DirectoryMessage::News))
             .or_else(|| self.summary.take().map(DirectoryMessage::Summary))
+    }
+}
+
+/// Replaces the value of a peer, or adds it if the map has fewer than [`MAX_PEERS`].
+fn insert_limited<T>(map: &mut BTreeMap<PeerName, T>, peer: PeerName, value: T) {
+    if map.len() < MAX_PEERS || map.contains_key(&peer) {
+        map.insert(peer, value);
     }
 }
 

@@ -96,8 +96,8 @@ impl Control for ControlAdapter {
             return Ok(None);
         }
         let status = complete_status(&self.status).await;
-        let identities = self.event_loop.read(ControlPlane::remote_identities).await?;
-        liveness::find_replying_address(&status, &identities, peer).await.map_err(|error| {
+        let containers = self.event_loop.read(ControlPlane::peer_containers).await?;
+        liveness::find_replying_address(&status, containers.get(&peer), peer).await.map_err(|error| {
             internal(format!("cannot check whether its containers still reply: {error}; --force skips that"))
         })
     }

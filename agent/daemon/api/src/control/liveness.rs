@@ -8,9 +8,10 @@ use std::net::IpAddr;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use rustix::io::Errno;
+use weave_control_plane::PeerContainers;
 use weave_diagnose::check::ping::{Pinger, SMALL, TestPacket};
 use weave_proto::PeerName;
-use weave_proto::identity::IdentityTable;
+use weave_proto::containers::Item;
 use weave_proto::local::status::Status;
 
 /// The most containers that are pinged. Each needs a socket. They matter if the node's firewall drops pings to
@@ -24,7 +25,7 @@ const NO_PATH: [Errno; 4] = [Errno::NETUNREACH, Errno::HOSTUNREACH, Errno::INVAL
 /// replies.
 pub(super) async fn find_replying_address(
     status: &Status,
-    identities: &IdentityTable,
+    listed: Option<&PeerContainers>,
     peer: PeerName,
 ) -> io::Result<Option<IpAddr>> {
     // The former address of a peer that owns none may belong to another node by now.
@@ -32,8 +33,14 @@ pub(super) async fn find_replying_address(
     let Some(own) = status.node.address.filter(|_| is_owner) else { return Ok(None) };
 
     let node = status.router.peers.iter().find(|known| known.name == peer).and_then(|known| known.overlay);
-    let listed = identities.remote().filter(|(owner, _)| *owner == peer);
-    let containers = listed.take(MAX_CONTAINERS).map(|(_, container)| IpAddr::from(container.address));
+    let mut containers = Vec::new();
+    for item in listed.map(PeerContainers::items).unwrap_or_default() {
+        if let Item::Container(record) = item.item() {
+            containers.extend(record.addresses.iter().map(|own| IpAddr::V4(own.address)));
+        }
+    }
+    containers.retain(|&address| listed.is_some_and(|listed| listed.owns(address)));
+    containers.truncate(MAX_CONTAINERS);
     let mut pings: FuturesUnordered<_> = node.into_iter().chain(containers).map(|to| ping(own, to)).collect();
     while let Some(result) = pings.next().await {
         if let Some(address) = result? {

@@ -25,7 +25,7 @@ use std::sync::{Arc, Mutex};
 
 use serde::Serialize;
 use tokio::sync::{mpsc, watch};
-use weave_containers::Identities;
+use weave_containers::{ContainerUpdates, Identities, confirm_listing};
 use weave_control_plane::{QueryId, QueryResult};
 use weave_diagnose::check::Checker;
 use weave_diagnose::trace::Tracer;
@@ -68,6 +68,8 @@ pub struct Responder {
     pub flow_log: FlowLogHandle,
     pub exits: ExitsHandle,
     pub identities: Identities,
+    /// Brings the rules for containers up to date.
+    pub policy_updates: ContainerUpdates,
     pub traced: TracedDestination,
 }
 
@@ -211,6 +213,10 @@ impl Responder {
             }
             Query::Secrets {} => to_json(&self.trust.list_fingerprint()),
             Query::ClosedBridge { address } => to_json(&is_on_closed_bridge(address).await?),
+            Query::ListingInForce(version) => {
+                let confirmed = confirm_listing(&self.identities, &self.policy_updates, from, version).await;
+                to_json(&confirmed.map_err(weave_event_loop::internal)?)
+            }
             Query::Unknown => Err(Failure::new(
                 FailureCode::Unsupported,
                 format!(

@@ -49,7 +49,8 @@ async fn status_has_the_own_links_only_and_unknown_queries_are_refused() {
         flow_log: FlowLogHandle::default(),
         exits: ExitsHandle::new(RouteFeed::new("unused".as_ref(), &Default::default(), &Default::default()))
             .0,
-        identities: Identities::new(false),
+        identities: Identities::new(peer(1), false),
+        policy_updates: ContainerUpdates::new("unused").0,
         traced: TracedDestination::default(),
     };
     let _running = task::spawn("responder", responder.run(received));

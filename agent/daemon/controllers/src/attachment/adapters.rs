@@ -11,6 +11,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use weave_cni_server::{AddressError, BridgeInfo, PortManager};
+use weave_container_records::Refusal;
 use weave_event_loop::{EventLoopError, EventLoopHandle};
 use weave_ipam::{Allocation, Answer, PortPlan, Request, RequestError};
 use weave_kernel::KernelError;
@@ -18,6 +19,8 @@ use weave_node::host_ports::HostPortTable;
 use weave_node::net::{self, NodeNetwork};
 use weave_node::spec::Exposure;
 use weave_policy_engine::PolicyHandle;
+use weave_proto::containers::Declaration;
+use weave_proto::labels::ContainerLabels;
 use weave_proto::local::cni::{AttachmentKey, HostPorts, PodPort};
 use weave_proto::{Cidr, Names};
 use weave_reporting::notes::ProblemKind;
@@ -97,6 +100,8 @@ pub enum PortError {
     HostPorts(KernelError),
     #[error(transparent)]
     Update(#[from] UpdateError),
+    #[error(transparent)]
+    Refused(#[from] Refusal),
 }
 
 impl AllocatorAdapter {
@@ -257,6 +262,10 @@ impl PortManager for NodeAdapter {
             bridge.ipv6 = None;
         }
         Ok(bridge)
+    }
+
+    fn admit(&self, declarations: &[Declaration], labels: &ContainerLabels) -> Result<(), PortError> {
+        Ok(self.identities.admit(declarations, labels)?)
     }
 
     async fn attach(&self, port: PodPort, pod_uid: Option<String>) -> Result<(), PortError> {

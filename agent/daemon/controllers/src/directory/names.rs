@@ -3,12 +3,12 @@
 use std::net::IpAddr;
 
 use weave_cni_server::AddressAllocator as _;
-use weave_dns::{NameError, NameRegistry, Server, is_metadata};
+use weave_dns::{NameError, NameRegistry, Server};
 use weave_event_loop::internal;
+use weave_proto::containers::Named;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::local::control::{Failure, FailureCode};
 use weave_proto::local::directory::{DnsRequest, DnsStatus, NameSelection, NameStatus};
-use weave_proto::peer::directory::{ListedPeer, NameEntry};
 
 use super::{DirectoryAdapter, DnsParts};
 use crate::attachment::adapters::AllocatorAdapter;
@@ -67,13 +67,8 @@ impl DnsParts {
 
 fn all_names(server: &Server) -> Vec<NameStatus> {
     let mut all = Vec::new();
-    for ListedPeer { listing, .. } in server.live_peers() {
-        let names = listing.entries.names.iter().filter(|entry| !is_metadata(entry));
-        for NameEntry { name, address, container } in names.cloned() {
-            // On the wire, a name without a container has an empty ID.
-            let container = if container.is_empty() { None } else { Some(container) };
-            all.push(NameStatus { name, address, container, peer: listing.owner });
-        }
+    for (name, Named { peer, address, record }) in server.names() {
+        all.push(NameStatus { name, address, container: record.map(|record| record.id.clone()), peer });
     }
     all.sort_unstable();
     all

@@ -9,7 +9,7 @@ use weave_diagnose::check::ping::{Pinger, SMALL, TestPacket};
 use weave_dns::Server;
 use weave_os::task::TaskGroup;
 use weave_proto::PeerName;
-use weave_proto::peer::directory::{Directory, ListedPeer};
+use weave_proto::containers::ContainerTable;
 
 /// The pause between two rounds of pings. Names outlast several rounds without a reply.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
@@ -23,16 +23,13 @@ const PACKET_NUMBER: usize = 0;
 /// reached. Returns when the event loop has ended.
 pub async fn ping_lost_nodes(
     server: Arc<Server>,
-    mut directory: watch::Receiver<Directory>,
+    mut table: watch::Receiver<ContainerTable>,
     snapshots: watch::Receiver<Option<NodeSnapshot>>,
 ) {
-    let is_lost =
-        |peer: &ListedPeer| peer.unreachable_since.is_some() && !peer.listing.entries.names.is_empty();
     loop {
-        let lost: Vec<_> =
-            server.live_peers().into_iter().filter(is_lost).map(|peer| peer.listing.owner).collect();
+        let lost = server.doubtful_peers();
         if lost.is_empty() {
-            let has_ended = directory.changed().await.is_err();
+            let has_ended = table.changed().await.is_err();
             if has_ended {
                 return;
             }

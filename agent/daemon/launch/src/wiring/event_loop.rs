@@ -99,6 +99,7 @@ impl Wiring {
             flow_log: traffic.flow_log.clone(),
             exits: traffic.exits.clone(),
             identities: self.identities.clone(),
+            policy_updates: self.policy_updates.clone(),
             traced: TracedDestination::default(),
         }
     }

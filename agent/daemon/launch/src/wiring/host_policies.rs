@@ -87,7 +87,6 @@ impl Wiring {
             expects_policies: settings.has_container_policies(),
             requests,
             snapshots: self.snapshots.clone(),
-            label_changes: self.label_changes.clone(),
             members: self.members.clone(),
             references_file: POLICY_REFERENCES.at(&settings.paths.data_dir).reporting_to(&self.notes),
             resolv_conf: settings.dns.resolv_conf.clone(),

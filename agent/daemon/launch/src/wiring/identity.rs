@@ -19,14 +19,14 @@ use weave_proto::local::status::AllocationStatus;
 use weave_proto::peer::labels::NodeLabels;
 use weave_reporting::notes::Notes;
 use weave_settings::Settings;
-use weave_state_files::data_dir::{PEER_LABELS, json};
+use weave_state_files::data_dir::{FileKind, PEER_CONTAINERS, PEER_LABELS, json};
 use weave_status::AllocationNamer;
 
 use super::Wiring;
 use super::tasks::EarlyEnd;
 
 /// Gives the control plane its first labels. In Kubernetes, a node publishes only its TCP port in them. Elsewhere,
-/// the labels of other nodes' containers are restored from the last run.
+/// the listings of other nodes are restored from the last run.
 pub(super) fn prepare_control_plane(
     control_plane: &mut ControlPlane,
     settings: &Settings,
@@ -39,6 +39,12 @@ pub(super) fn prepare_control_plane(
         // An unreadable file is reported in the status, and the peers send their labels again.
         let file = PEER_LABELS.at(&settings.paths.data_dir).reporting_to(notes);
         control_plane.restore_labels(file.load(json::<Vec<_>>).unwrap_or_default(), Instant::now());
+        let had_peers = file.exists();
+        let file = PEER_CONTAINERS.at(&settings.paths.data_dir).reporting_to(notes);
+        if had_peers && !file.exists() {
+            control_plane.follow_older_agent();
+        }
+        control_plane.restore_containers(file.load(json::<Vec<_>>).unwrap_or_default(), Instant::now());
     }
 }
 
@@ -71,12 +77,15 @@ impl Wiring {
         requests: UpdateRequests,
         policy_hash: watch::Receiver<Option<u64>>,
         had_rules: bool,
-    ) {
+        dns_services: Option<ServiceRegistry>,
+    ) -> Result<()> {
         let tracker = IdentityTracker {
             identities: self.identities.clone(),
             allocations: self.allocations.clone(),
             attachments: self.attachments.clone(),
-            dns_names: self.dns_names.clone(),
+            dns_names: self.dns_names.clone().context("a host has no registry of names")?,
+            dns_services,
+            data_dir: self.paths.data_dir.clone(),
             event_loop: self.event_loop.clone(),
             requests,
             snapshots: self.snapshots.clone(),
@@ -86,15 +95,22 @@ impl Wiring {
             tcp_port: self.tcp_port,
             had_rules,
         };
-        self.spawn("the identities of containers", tracker.run());
+        let (tracking, saving) = tracker.start(self.shutdown.clone());
+        self.spawn("the records of containers", tracking);
+        self.spawn_with_cleanup("the history of containers", EarlyEnd::Unexpected, saving);
 
-        let data_dir = self.paths.data_dir.clone();
-        let event_loop = self.event_loop.clone();
-        let changes = self.label_changes.clone();
-        let notes = self.notes.clone();
-        self.spawn("the saved identities", async move {
-            keep_listings(&data_dir, &event_loop, changes, &notes).await
-        });
+        let file = |kind: &'static FileKind| kind.at(&self.paths.data_dir).reporting_to(&self.notes);
+        let (event_loop, changes) = (self.event_loop.clone(), self.label_changes.clone());
+        let labels = keep_listings(
+            file(PEER_LABELS),
+            ControlPlane::label_listings,
+            event_loop.clone(),
+            changes.clone(),
+        );
+        let containers =
+            keep_listings(file(PEER_CONTAINERS), ControlPlane::container_listings, event_loop, changes);
+        self.spawn("the saved listings", async { tokio::try_join!(labels, containers).map(drop) });
+        Ok(())
     }
 
     /// Starts the drivers for Docker, and the tasks that ask Docker and podman for their containers.
@@ -103,7 +119,6 @@ impl Wiring {
         settings: &Settings,
         cni: &Arc<Cni<AllocatorAdapter, NodeAdapter>>,
         policy_hash: watch::Receiver<Option<u64>>,
-        dns_services: Option<ServiceRegistry>,
     ) -> Result<()> {
         let run_dir = &settings.paths.run_dir;
         let joined = Arc::new(Notify::new());
@@ -124,7 +139,7 @@ impl Wiring {
             images: images.clone(),
             cni: Arc::clone(cni),
             identities: self.identities.clone(),
-            dns_services: dns_services.clone(),
+            has_dns: settings.serves_dns(),
             socket: settings.dns.docker_api.0.clone(),
             joined,
             policy_hash: policy_hash.clone(),
@@ -137,9 +152,8 @@ impl Wiring {
             cni: Arc::clone(cni),
             identities: self.identities.clone(),
             images,
-            dns_services,
+            has_dns: settings.serves_dns(),
             socket: settings.policies.podman_api.0.clone(),
-            directory: self.directory.clone(),
             policy_hash,
             notes: self.notes.clone(),
         };

@@ -41,7 +41,7 @@ impl Wiring {
             weave_multicast::remove_device().context("cannot switch multicast off")?;
         }
 
-        let publishing = adapter.clone().publish(self.inputs.clone());
+        let publishing = adapter.clone().publish(self.inputs.clone(), self.identities.table());
         self.spawn_endless("this node's listing", EarlyEnd::EventLoopGone, publishing);
         Ok(adapter)
     }
@@ -57,8 +57,7 @@ impl Wiring {
 
         let services = ServiceRegistry::open(&self.paths.data_dir, &self.notes);
         let inputs = ServerInputs {
-            directory: self.directory.clone(),
-            identities: self.identities.table(),
+            table: self.identities.table(),
             services: services.clone(),
             nodes,
             network,
@@ -69,7 +68,7 @@ impl Wiring {
         let server = Arc::new(Server::new(zone, resolv_conf, inputs, self.notes.clone()));
         self.spawn_endless("the DNS server", EarlyEnd::EventLoopGone, Arc::clone(&server).run());
 
-        let pings = ping_lost_nodes(Arc::clone(&server), self.directory.clone(), self.snapshots.clone());
+        let pings = ping_lost_nodes(Arc::clone(&server), self.identities.table(), self.snapshots.clone());
         self.spawn_endless("the pings for DNS names", EarlyEnd::EventLoopGone, pings);
         DnsParts { domain: settings.network.dns_domain.clone(), names, services, server }
     }

@@ -9,7 +9,7 @@ use weave_api::control::adapter::ControlAdapter;
 use weave_api::http::{BindError, HttpServer, MapSource};
 use weave_cni_server::server::Server;
 use weave_cni_server::{Cni, pending_dels};
-use weave_containers::ContainerUpdates;
+use weave_containers::{ContainerUpdates, UpdateRequests};
 use weave_controllers::attachment::adapters::{AllocatorAdapter, NodeAdapter, PolicyScope};
 use weave_controllers::directory::DirectoryAdapter;
 use weave_controllers::membership::locked::MemberCommands;
@@ -28,6 +28,7 @@ use crate::derived;
 /// What the tasks for containers outside Kubernetes need from the earlier steps of the start.
 pub(super) struct ContainerParts {
     pub(super) policy_sources: PolicySources,
+    pub(super) policy_requests: UpdateRequests,
     pub(super) follower: FollowerParts,
     /// `None` without a DNS server.
     pub(super) dns_services: Option<ServiceRegistry>,
@@ -108,14 +109,14 @@ impl Wiring {
         parts: ContainerParts,
         traffic: &TrafficHandles,
     ) -> Result<()> {
-        let ContainerParts { policy_sources, follower, dns_services } = parts;
+        let ContainerParts { policy_sources, policy_requests: requests, follower, dns_services } = parts;
         let mut node = self.node_adapter(settings, traffic)?;
         let (identity_updates, identity_requests) =
             ContainerUpdates::new("the agent cannot list its containers");
         node.identity_updates = Some(identity_updates);
         node.is_compared = self.spawn_peer_policies(policy_sources.folder.as_ref());
 
-        let (policy_updates, requests) = ContainerUpdates::new("the network policies are not in force yet");
+        let policy_updates = self.policy_updates.clone();
         node.policy_scope = PolicyScope::Containers(policy_updates.clone());
         let cni = self.new_cni(node);
 
@@ -134,8 +135,13 @@ impl Wiring {
         let policy_updates = settings.has_container_policies().then_some(policy_updates);
         self.spawn_list_follower(follower, mesh_policies, policy_updates);
 
-        self.spawn_identities(identity_requests, policy_hash.clone(), traffic.policies.last_run().has_rules);
-        self.spawn_runtimes(settings, &cni, policy_hash, dns_services)?;
+        self.spawn_identities(
+            identity_requests,
+            policy_hash.clone(),
+            traffic.policies.last_run().has_rules,
+            dns_services,
+        )?;
+        self.spawn_runtimes(settings, &cni, policy_hash)?;
         self.spawn_cni_socket(cni)
     }
 

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 
 use weave_cni_server::endpoints::ContainerNames;
-use weave_dns::{Health, HealthReport};
+use weave_container_records::HealthReport;
+use weave_proto::containers::Health;
 
 use crate::api::{ContainerConfig, ContainerDetails, Endpoint, ListedContainer};
-use crate::rules::SHORT_ID_LEN;
+use weave_container_records::rules::SHORT_ID_LEN;
 
 /// Returns the health of the listed containers that have a health check, for each of their addresses in weave.
 /// The `stopping` ones count as unhealthy.

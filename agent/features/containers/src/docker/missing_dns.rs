@@ -11,8 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use weave_os::text::{MAX_SETTINGS_MIB, read_file};
-use weave_proto::identity::{DEFAULT_NAMESPACE, IdentityTable};
-use weave_proto::peer::labels::LabelledContainer;
+use weave_proto::containers::ContainerTable;
+use weave_proto::identity::{DEFAULT_NAMESPACE, Identity};
 use weave_proto::ports::DNS_ADDRESS;
 use weave_proto::text::abridged;
 
@@ -54,7 +54,7 @@ impl DefaultServers {
 /// The inputs of the warning.
 pub(super) struct MissingDns<'a> {
     /// The running containers without `--dns`.
-    pub(super) containers: Vec<(&'a LabelledContainer, DefaultServers)>,
+    pub(super) containers: Vec<(IpAddr, &'a Identity, DefaultServers)>,
     /// The addresses of this node's containers that have an egress policy.
     pub(super) confined: &'a BTreeSet<IpAddr>,
     /// Whether containers can use the agent's DNS server.
@@ -62,22 +62,21 @@ pub(super) struct MissingDns<'a> {
 }
 
 impl MissingDns<'_> {
-    pub(super) fn warning(&self, table: &IdentityTable) -> Option<String> {
-        let local = table.local.values().flatten();
-        self.warning_among(local, table.remote().map(|(_, container)| container))
+    pub(super) fn warning(&self, table: &ContainerTable) -> Option<String> {
+        self.warning_among(table.local_identities(), table.remote_identities())
     }
 
     fn warning_among<'a>(
         &self,
-        local: impl Iterator<Item = &'a LabelledContainer>,
-        remote: impl Iterator<Item = &'a LabelledContainer>,
+        local: impl Iterator<Item = &'a Identity>,
+        remote: impl Iterator<Item = &'a Identity>,
     ) -> Option<String> {
         let elsewhere = self.services_elsewhere(local, remote);
         let mut confined = BTreeSet::new();
         let mut unresolved = BTreeSet::new();
-        for &(LabelledContainer { address, namespace, name, .. }, servers) in &self.containers {
+        for &(address, Identity { namespace, name, .. }, servers) in &self.containers {
             // A container can write to its `resolv.conf`, so that file must not excuse a confined one.
-            if self.confined.contains(&IpAddr::from(*address)) {
+            if self.confined.contains(&address) {
                 confined.insert(format!("{name} (Docker may send its queries past its egress policy)"));
             } else if servers == DefaultServers::OfHost
                 && let Some(service) = elsewhere.get(namespace.as_str())
@@ -101,11 +100,11 @@ impl MissingDns<'_> {
     /// Returns a service that runs only on other nodes, for each namespace of the containers that has one.
     fn services_elsewhere<'a>(
         &self,
-        local: impl Iterator<Item = &'a LabelledContainer>,
-        remote: impl Iterator<Item = &'a LabelledContainer>,
+        local: impl Iterator<Item = &'a Identity>,
+        remote: impl Iterator<Item = &'a Identity>,
     ) -> BTreeMap<&'a str, String> {
         let mut namespaces: BTreeSet<_> =
-            self.containers.iter().map(|(it, _)| it.namespace.as_str()).collect();
+            self.containers.iter().map(|(_, it, _)| it.namespace.as_str()).collect();
         // Containers without a project need not be one application.
         namespaces.remove(DEFAULT_NAMESPACE);
         let mut found = BTreeMap::new();
@@ -113,8 +112,7 @@ impl MissingDns<'_> {
             return found;
         }
 
-        let service =
-            |container: &'a LabelledContainer| (container.namespace.as_str(), container.workload_name());
+        let service = |container: &'a Identity| (container.namespace.as_str(), container.workload_name());
         let here: BTreeSet<_> = local.map(service).collect();
         for key in remote.filter(|container| namespaces.contains(container.namespace.as_str())).map(service) {
             if !here.contains(&key) {
@@ -134,9 +132,10 @@ mod tests {
     use super::*;
     use crate::tests::parse;
 
-    fn service(project: &str, name: &str) -> LabelledContainer {
-        LabelledContainer {
-            address: [10, 32, 0, 2].into(),
+    const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(10, 32, 0, 2));
+
+    fn service(project: &str, name: &str) -> Identity {
+        Identity {
             namespace: project.into(),
             name: format!("{project}-{name}-1"),
             labels: [(COMPOSE_SERVICE.to_owned(), name.to_owned())].into(),
@@ -147,8 +146,8 @@ mod tests {
     fn container_is_named_only_if_it_misses_a_service() {
         let (api, db) = (service("shop", "api"), service("shop", "db"));
         let confined = &BTreeSet::new();
-        let warning = |client, servers, offers_dns, remote: &[&LabelledContainer]| {
-            let missing = MissingDns { containers: vec![(client, servers)], confined, offers_dns };
+        let warning = |client, servers, offers_dns, remote: &[&Identity]| {
+            let missing = MissingDns { containers: vec![(ADDRESS, client, servers)], confined, offers_dns };
             missing.warning_among([client].into_iter(), remote.iter().copied())
         };
         let text = warning(&api, OfHost, true, &[&db]).unwrap();
@@ -167,9 +166,9 @@ mod tests {
     #[test]
     fn confined_container_is_named_on_one_node_without_dns() {
         let job = service("default", "job");
-        let confined = &BTreeSet::from([IpAddr::from(job.address)]);
-        let missing = MissingDns { containers: vec![(&job, Chosen)], confined, offers_dns: false };
-        let text = missing.warning(&IdentityTable::default()).unwrap();
+        let confined = &BTreeSet::from([ADDRESS]);
+        let missing = MissingDns { containers: vec![(ADDRESS, &job, Chosen)], confined, offers_dns: false };
+        let text = missing.warning_among([].into_iter(), [].into_iter()).unwrap();
         assert!(text.contains("past its egress policy") && !text.contains("169.254"), "{text}");
     }
 

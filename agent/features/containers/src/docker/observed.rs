@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
-use weave_proto::identity::IdentityTable;
+use weave_proto::containers::ContainerTable;
 
 use super::DockerWatch;
 use super::engine::{describe, inspect};
@@ -15,7 +15,7 @@ use crate::differences::{self, ContainerNetworks};
 use crate::images::Reported;
 use crate::local_answers::{self, ResolverClient, ResolverOptions};
 use crate::registry::{Identities, UnattachedContainer};
-use crate::rules::named_namespace;
+use weave_container_records::rules::named_namespace;
 
 #[derive(Default)]
 pub(super) struct ObservedContainers {
@@ -38,7 +38,7 @@ impl ObservedContainers {
         list: &[ListedContainer],
         watch: &DockerWatch<A, P>,
     ) {
-        let DockerWatch { identities, images, dns_services, .. } = watch;
+        let DockerWatch { identities, images, has_dns, .. } = watch;
         let mut earlier = std::mem::take(self);
         let mut unattached = BTreeMap::new();
         for listed in list {
@@ -76,7 +76,7 @@ impl ObservedContainers {
                     let endpoint_ids = listed.network_settings.endpoint_ids();
                     self.without_dns.extend(endpoint_ids.map(|id| (id.to_owned(), servers)));
                 }
-                if dns_services.is_some() {
+                if *has_dns {
                     self.clients.push(ResolverClient {
                         address,
                         networks: networks.of_weave.clone(),
@@ -108,16 +108,17 @@ impl ObservedContainers {
                 && let Some(&servers) = self.without_dns.get(id)
                 && let Ok(identity) = &container.identity
             {
-                found.push((identity.clone(), servers));
+                found.push((container.attached.port.address, identity.clone(), servers));
             }
         }
-        let containers = found.iter().map(|(identity, servers)| (identity, *servers)).collect();
+        let containers =
+            found.iter().map(|(address, identity, servers)| (*address, identity, *servers)).collect();
         let confined = &identities.confined.borrow().clone();
         MissingDns { containers, confined, offers_dns }.warning(&identities.table.borrow())
     }
 
     /// Returns a warning for each container of another node that Docker's resolver hides.
-    pub(super) fn hidden_containers(&self, table: &IdentityTable) -> Vec<String> {
+    pub(super) fn hidden_containers(&self, table: &ContainerTable) -> Vec<String> {
         local_answers::warnings(&self.clients, table)
     }
 

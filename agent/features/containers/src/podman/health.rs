@@ -1,4 +1,4 @@
-//! Reports the health of podman's containers to DNS.
+//! Reports the health of podman's containers, which only DNS needs.
 //!
 //! podman has events about health only if its event log is on, and none for the stop signal, after which a container
 //! counts as unhealthy. So the agent reads the list of containers: once for each new container, and regularly while one
@@ -10,14 +10,15 @@ use std::time::Duration;
 use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use weave_cni_server::{AddressAllocator, PortManager};
-use weave_dns::{Health, HealthReport, ServiceRegistry};
+use weave_container_records::{HealthReport, Input};
 use weave_os::tick::sleep;
-use weave_proto::peer::directory::{CONTAINER_LEN, Directory};
+use weave_proto::containers::{ContainerTable, Health, Named, short_id};
+use weave_proto::local::cni::Runtime;
 use weave_reporting::notes::ProblemKind;
 
 use super::{IDLE_INTERVAL, POD_INTERVAL, PodmanWatch, REMEDY};
 use crate::api::{ContainerState, ListedContainer};
-use crate::rules::LocalContainer;
+use weave_container_records::LocalContainer;
 
 /// The time between two requests while another replica can take over from a container that stops.
 const REPLICA_INTERVAL: Duration = Duration::from_secs(1);
@@ -28,17 +29,20 @@ type HealthById = BTreeMap<String, Option<Health>>;
 impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
     /// Keeps DNS informed. Never returns.
     pub(super) async fn report_health(&self) {
-        let Some(services) = &self.dns_services else { return std::future::pending().await };
+        if !self.has_dns {
+            return std::future::pending().await;
+        }
         let known = watch::Sender::default();
         // These run side by side, because podman's list waits for each container that is being started.
-        tokio::join!(self.poll_health(&known), self.publish_health(services, known.subscribe()));
+        tokio::join!(self.poll_health(&known), self.publish_health(known.subscribe()));
     }
 
-    async fn publish_health(&self, services: &ServiceRegistry, mut known: watch::Receiver<HealthById>) {
+    async fn publish_health(&self, mut known: watch::Receiver<HealthById>) {
         let mut changes = self.identities.local();
         loop {
             let containers = self.containers();
-            services.set_health("podman", reports(&containers, &known.borrow_and_update()));
+            let reports = reports(&containers, &known.borrow_and_update());
+            self.identities.report(Input::Health(Runtime::Podman, reports));
             tokio::select! {
                 Ok(()) = changes.changed() => {}
                 Ok(()) = known.changed() => {}
@@ -88,13 +92,13 @@ impl<A: AddressAllocator, P: PortManager> PodmanWatch<A, P> {
 
     /// Returns after [`REPLICA_INTERVAL`], or later when one of these containers has a replica.
     async fn wait_for_replicas(&self, ids: &BTreeSet<String>) {
-        let mut directory = self.directory.clone();
+        let mut table = self.identities.table();
         loop {
             tokio::time::sleep(REPLICA_INTERVAL).await;
-            if has_replicas(&directory.borrow_and_update(), ids) {
+            if has_replicas(&table.borrow_and_update(), ids) {
                 return;
             }
-            if directory.changed().await.is_err() {
+            if table.changed().await.is_err() {
                 return std::future::pending().await;
             }
         }
@@ -117,12 +121,14 @@ fn health_of_running(list: &[ListedContainer], ids: &BTreeSet<String>) -> Health
 }
 
 /// Returns whether one of these containers shares a DNS name with another.
-fn has_replicas(directory: &Directory, ids: &BTreeSet<String>) -> bool {
-    let short_ids: BTreeSet<_> = ids.iter().filter_map(|id| id.get(..CONTAINER_LEN)).collect();
-    let entries = || directory.values().flat_map(|peer| &peer.listing.entries.names);
-    let own = entries().filter(|entry| short_ids.contains(entry.container.as_str()));
-    let holders: BTreeMap<_, _> = own.map(|entry| (&entry.name, &entry.container)).collect();
-    entries().any(|entry| holders.get(&entry.name).is_some_and(|&holder| *holder != entry.container))
+fn has_replicas(table: &ContainerTable, ids: &BTreeSet<String>) -> bool {
+    let short_ids = BTreeSet::from_iter(ids.iter().map(|id| short_id(id)));
+    let mut own =
+        table.local().values().map(|holder| &holder.record).filter(|record| short_ids.contains(&record.id));
+    own.any(|record| {
+        let is_other = |named: &Named| named.record.as_ref().is_none_or(|other| other.id != record.id);
+        record.names.iter().any(|name| table.named(&name.name).iter().any(is_other))
+    })
 }
 
 /// A container has its DNS names before podman lists it. It counts as starting meanwhile, so that its first
@@ -144,7 +150,7 @@ fn reports(containers: &[LocalContainer], known: &HealthById) -> Vec<HealthRepor
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::samples::container;
+    use weave_container_records::samples::container;
 
     #[test]
     fn container_is_starting_only_while_a_report_is_expected() {

@@ -8,13 +8,14 @@ use anyhow::Result;
 use tokio::time::Instant;
 use weave_cni_server::{AddressAllocator, PortManager};
 use weave_os::tick::sleep;
+use weave_proto::labels::NAMESPACE_LABEL;
 use weave_proto::local::cni::{AttachmentKey, ContainerDescription};
-use weave_proto::peer::labels::NAMESPACE_LABEL;
 use weave_reporting::notes::ProblemKind;
 
 use super::{IDLE_INTERVAL, POD_INTERVAL, PodmanWatch};
 use crate::api::{ContainerState, ListedContainer, NetworkSharer};
-use crate::rules::{LocalContainer, named_namespace, without_namespace_of_image};
+use weave_container_records::LocalContainer;
+use weave_container_records::rules::{named_namespace, without_namespace_of_image};
 
 /// The inspected containers by ID, with `None` for those that are not sharers. A container's network mode
 /// never changes, so one request to podman is enough.

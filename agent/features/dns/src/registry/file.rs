@@ -6,7 +6,8 @@ use std::io::{self, BufReader};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use weave_proto::peer::directory::{MAX_NAMES, is_valid_name};
+use weave_proto::labels::is_valid_name;
+use weave_proto::peer::directory::MAX_NAMES;
 use weave_state_files::data_dir::json;
 
 use super::{NameRegistry, Registration};

@@ -21,7 +21,7 @@ fn selection(names: &[&str]) -> NameSelection {
 }
 
 fn names(registry: &NameRegistry) -> Vec<String> {
-    registry.entries().into_iter().map(|entry| entry.name).collect()
+    registry.names.borrow().iter().map(|known| known.name.clone()).collect()
 }
 
 #[tokio::test]
@@ -50,8 +50,8 @@ fn file_of_this_version_stays_readable() {
     let text = r#"[{"name":"web","address":"10.32.0.9","attachment":{"container":"0123456789abcdef","interface":"eth0"}},
         {"name":"printer","address":"fd00::1","attachment":null}]"#;
     std::fs::write(dir.path().join(DNS_NAMES.name), text).unwrap();
-    let entries = open(dir.path(), &Notes::default()).entries();
-    assert_eq!(entries.iter().map(|it| it.container.as_str()).collect::<Vec<_>>(), ["", "0123456789ab"]);
+    let found = open(dir.path(), &Notes::default()).by_interface(|_| true);
+    assert_eq!(Vec::from_iter(found.into_keys()), [None, Some(key("0123456789abcdef"))]);
 }
 
 #[test]
@@ -59,7 +59,7 @@ fn damaged_file_is_kept_and_named() {
     for text in ["[{", r#"[{"name":"No Name","address":"10.0.0.1","attachment":null}]"#] {
         let (dir, (notes, shown)) = (tempfile::tempdir().unwrap(), Notes::with_reader());
         std::fs::write(dir.path().join(DNS_NAMES.name), text).unwrap();
-        assert_eq!(open(dir.path(), &notes).entries(), []);
+        assert!(names(&open(dir.path(), &notes)).is_empty());
         assert!(shown.borrow().contains_key(&ProblemKind::UnreadNames));
         assert_eq!(std::fs::read_to_string(dir.path().join("dns-names.damaged")).unwrap(), text);
     }
@@ -76,7 +76,7 @@ async fn full_registry_and_failed_write_are_warnings() {
     registry.add(&many).unwrap();
     assert_eq!(registry.add(&selection(&["a", "b"])), Err(NameError::TooMany));
     registry.set_container(&key("a"), &[ADDRESS], &selection(&["web", "db"]).names);
-    assert!(shown.borrow().contains_key(&ProblemKind::TooManyNames) && registry.entries().len() == MAX_NAMES);
+    assert!(shown.borrow().contains_key(&ProblemKind::TooManyNames) && names(&registry).len() == MAX_NAMES);
     registry.remove_container(&key("a"));
     assert!(
         registry.save().await.is_err()

@@ -1,17 +1,12 @@
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
-use std::sync::Arc;
 
 use proptest::collection::vec;
 use proptest::prelude::*;
-use weave_proto::identity::COMPOSE_SERVICE;
-use weave_proto::networks::{Network, network_labels};
-use weave_proto::peer::GossipVersion;
-use weave_proto::peer::ipam::Signature;
-use weave_proto::peer::labels::{LabelledContainer, NodeLabels};
-use weave_proto::{PeerKey, PeerName, PeerUid};
-
 use weave_proto::Nickname;
+use weave_proto::containers::{ContainerAddress, DnsName, Item};
+use weave_proto::identity::{COMPOSE_SERVICE, Identity};
+use weave_proto::networks::Network;
 
 use super::*;
 use crate::node_names::node_names;
@@ -21,27 +16,41 @@ pub(crate) const OUTSIDER: Ipv4Addr = Ipv4Addr::new(10, 32, 0, 99);
 /// A client of the project `shop`.
 const WEB: Ipv4Addr = Ipv4Addr::new(10, 32, 0, 98);
 
+const ME: PeerName = PeerName::from_bits([2; 6]);
+const PEER: PeerName = PeerName::from_bits([4; 6]);
+
 /// What an agent knows.
 #[derive(Default)]
 pub(crate) struct Knowledge {
-    pub(crate) listings: Vec<Listing>,
-    pub(crate) identities: IdentityTable,
+    /// Those in 10.32.0.0/16 run on its own node.
+    pub(crate) containers: Vec<ContainerRecord>,
+    pub(crate) other_items: Vec<Item>,
+    pub(crate) pending: BTreeSet<IpAddr>,
     pub(crate) services: Services,
     pub(crate) nodes: NodeNames,
     pub(crate) is_starting: bool,
 }
 
 impl Knowledge {
+    pub(crate) fn table(&self) -> ContainerTable {
+        let mut table = ContainerTable::new(ME);
+        table.pending.clone_from(&self.pending);
+        for record in &self.containers {
+            let node = if record.addresses[0].address.octets()[1] == 32 { ME } else { PEER };
+            table.insert(node, &Item::Container(record.clone().into()), |_| true);
+        }
+        self.other_items.iter().for_each(|item| table.insert(PEER, item, |_| true));
+        table
+    }
+
     pub(crate) fn with_scope<T>(&self, client: Ipv4Addr, read: impl FnOnce(&Scope<'_>) -> T) -> T {
-        let Self { identities, services, nodes, .. } = self;
-        let listings = &Vec::from_iter(&self.listings);
         read(&Scope {
             client: client.into(),
-            listings,
-            identities,
-            services,
+            table: &self.table(),
+            lost: &BTreeSet::new(),
+            services: &self.services,
             is_allowed_outside: false,
-            nodes,
+            nodes: &self.nodes,
             is_starting: self.is_starting,
         })
     }
@@ -55,58 +64,54 @@ impl Knowledge {
     }
 
     fn learn(&mut self, today: u64) {
-        self.services.learn(&Vec::from_iter(&self.listings), &self.identities, today);
+        self.services.learn(&self.table(), today);
     }
 
-    /// Lists the container at `address` with only its networks, first that of the address.
-    fn connect(&mut self, address: impl Into<IpAddr>, networks: &[&str]) {
-        let network = |name: &&str| Network { name: (*name).to_owned(), is_internal: *name == "closed" };
-        let labels = network_labels(&Vec::from_iter(networks.iter().map(network)));
+    /// Sets the networks of the container at `address`, first that of the address.
+    fn connect(&mut self, address: impl Into<Ipv4Addr>, networks: &[&str]) {
         let address = address.into();
-        match self.identities.local.get_mut(&address) {
-            Some(Some(identity)) => identity.labels.extend(labels),
-            Some(None) | None => drop(self.identities.unlabelled.insert(address, labels)),
-        }
+        let position = self.containers.iter().position(|record| record.addresses[0].address == address);
+        let mut found =
+            position.map_or_else(|| record(&address.to_string(), &[]), |at| self.containers.remove(at));
+        let network = |name: &&str| Network { name: (*name).to_owned(), is_internal: *name == "closed" };
+        found.networks = networks.iter().map(network).collect();
+        found.addresses[0].network = networks[0].to_owned();
+        self.containers.push(found);
+    }
+
+    fn run(&mut self, address: &str, names: &[&str]) {
+        self.containers.push(record(address, names));
     }
 
     fn start_web(&mut self) {
-        self.identities.local.insert(WEB.into(), Some(identity("shop", "web", WEB)));
+        self.containers.push(ContainerRecord {
+            identity: Some(identity("shop", "web")),
+            ..record(&WEB.to_string(), &[])
+        });
     }
 }
 
-fn signed<C>(entries: C) -> Listing<C> {
-    let signature = Signature { key: PeerKey([0; 32]), r: [0; 32], s: [0; 32] };
-    Listing {
-        owner: PeerName::from_bits([2; 6]),
-        uid: PeerUid(1),
-        version: GossipVersion(1),
-        entries,
-        signature,
+/// Returns a container of the network `weave` that has no identity.
+pub(crate) fn record(address: &str, names: &[&str]) -> ContainerRecord {
+    let address: Ipv4Addr = address.parse().unwrap();
+    ContainerRecord {
+        id: "4f2a".into(),
+        addresses: vec![ContainerAddress { address, network: Network::default().name }],
+        networks: vec![Network::default()],
+        names: names.iter().map(|&name| DnsName { name: name.into(), address: address.into() }).collect(),
+        ..ContainerRecord::default()
     }
 }
 
-fn entry(name: &str, address: IpAddr) -> NameEntry {
-    NameEntry { name: name.into(), address, container: "4f2a".into() }
-}
-
-fn sorted_listing(mut names: Vec<NameEntry>) -> Listing {
-    names.sort();
-    signed(Entries { names, groups: None })
-}
-
-pub(crate) fn listing(names: &[(&str, &str)]) -> Listing {
-    sorted_listing(names.iter().map(|(name, address)| entry(name, address.parse().unwrap())).collect())
-}
-
-fn identity(project: &str, service: &str, address: Ipv4Addr) -> LabelledContainer {
+fn identity(project: &str, service: &str) -> Identity {
     let labels = [(COMPOSE_SERVICE.to_owned(), service.to_owned())].into();
-    LabelledContainer { address, namespace: project.into(), name: format!("{project}-{service}-1"), labels }
+    Identity { namespace: project.into(), name: format!("{project}-{service}-1"), labels }
 }
 
 /// Returns an agent that runs the client of `shop`, and knows only the `db` of `blog`.
 fn next_to_blog() -> (Knowledge, BTreeSet<IpAddr>) {
-    let listings = vec![listing(&[("db", "10.40.0.2"), ("blog-db-1", "10.40.0.2")])];
-    let mut known = Knowledge { listings, ..Knowledge::default() };
+    let mut known = Knowledge::default();
+    known.run("10.40.0.2", &["db", "blog-db-1"]);
     known.start_web();
     (known, [[10, 40, 0, 2].into()].into())
 }
@@ -116,12 +121,12 @@ fn announced_service_hides_other_projects_until_it_expires() {
     let ((mut known, of_blog), mut of_peer) = (next_to_blog(), Services::default());
     of_peer.add_local("db", "shop", 0);
     assert_eq!(of_peer.announcements(100), []);
-    known.listings.push(sorted_listing(of_peer.announcements(1)));
+    known.other_items.extend(of_peer.announcements(1).into_iter().map(Item::Service));
     known.learn(1);
-    known.listings.pop();
+    known.other_items.clear();
     known.learn(100);
     assert_eq!(known.ask(WEB, "db"), Some([].into()), "the client still runs");
-    known.identities.local.clear();
+    known.containers.pop();
     known.learn(100);
     known.start_web();
     assert_eq!(known.ask(WEB, "db"), Some(of_blog));
@@ -131,8 +136,6 @@ fn announced_service_hides_other_projects_until_it_expires() {
 fn short_name_has_only_the_addresses_in_shared_networks() {
     let (mut known, of_blog) = next_to_blog();
     known.connect(WEB, &["front"]);
-    known.identities.separating_peers.insert(known.listings[0].owner);
-    assert_eq!(known.ask(WEB, "db"), None, "its networks are on their way");
     known.connect([10, 40, 0, 2], &["back", "front"]);
     assert_eq!(known.ask(WEB, "db"), Some([].into()), "the name is that of its address in another network");
     assert_eq!(known.ask(WEB, "db.blog").as_ref(), Some(&of_blog));
@@ -141,9 +144,7 @@ fn short_name_has_only_the_addresses_in_shared_networks() {
     assert_eq!(known.ask(WEB, "db"), Some(of_blog));
 
     let address = [192, 0, 2, 7].into();
-    known
-        .listings
-        .push(sorted_listing(vec![NameEntry { container: String::new(), ..entry("printer", address) }]));
+    known.other_items.push(Item::Name(DnsName { name: "printer".into(), address }));
     assert_eq!(known.ask(WEB, "printer"), Some([address].into()));
 }
 
@@ -162,7 +163,7 @@ fn only_a_client_of_internal_networks_is_confined() {
 fn added_name_succeeds_a_service_that_is_gone() {
     let (mut known, of_blog) = next_to_blog();
     known.services.add_local("db", "shop", 0);
-    known.listings.push(listing(&[("db.shop", "10.40.0.2")]));
+    known.other_items.push(Item::Name(DnsName { name: "db.shop".into(), address: [10, 40, 0, 2].into() }));
     assert_eq!(known.ask(WEB, "db"), Some(of_blog));
 }
 
@@ -181,14 +182,14 @@ fn unreported_client_gets_an_ambiguous_name_only_by_its_own_name() {
     assert_eq!(known.ask(OUTSIDER, "db"), Some(of_blog));
     known.services.add_local("db", "shop", 0);
     assert_eq!(known.ask(OUTSIDER, "db"), None);
-    known.listings.push(listing(&[("job", "10.32.0.99"), ("shop_job_1", "10.32.0.99")]));
+    known.run("10.32.0.99", &["job", "shop_job_1"]);
     assert_eq!(known.ask(OUTSIDER, "db"), Some([].into()));
 }
 
 #[test]
 fn project_hides_a_common_domain_only_from_itself() {
     let (mut known, _) = next_to_blog();
-    known.listings.push(listing(&[("web", "10.32.0.99"), ("dev-web-1", "10.32.0.99")]));
+    known.run("10.32.0.99", &["web", "dev-web-1"]);
     let finds =
         |client| known.with_scope(client, |scope| scope.by_qualified_name_unless_public("web.dev").is_some());
     assert_eq!([finds(OUTSIDER), finds(WEB)], [true, false]);
@@ -202,41 +203,35 @@ fn dotted_name_holds_only_in_its_project_while_it_runs() {
     let ask = |known: &Knowledge, client| {
         known.with_scope(client, |scope| scope.resolve_outside_domain(alias).map(Meaning::into_addresses))
     };
-    known.listings.push(listing(&[
-        (alias, "10.40.0.3"),
-        ("auth", "10.40.0.3"),
-        ("blog-auth-1", "10.40.0.3"),
-    ]));
-    known.listings.push(listing(&[
-        (alias, "10.40.0.4"),
-        ("auth", "10.40.0.4"),
-        ("shop-auth-1", "10.40.0.4"),
-    ]));
+    known.run("10.40.0.3", &[alias, "auth", "blog-auth-1"]);
+    known.run("10.40.0.4", &[alias, "auth", "shop-auth-1"]);
     known.learn(0);
     assert_eq!(ask(&known, WEB), Some([[10, 40, 0, 4].into()].into()));
     assert_eq!(ask(&known, OUTSIDER), None);
-    known.listings.pop();
+    known.containers.pop();
     assert_eq!(ask(&known, WEB), None);
 }
 
 #[test]
 fn name_with_a_network_holds_only_for_its_members() {
     let (mut known, _) = next_to_blog();
-    known.listings.push(listing(&[("db", "10.40.0.4"), ("shop-db-1", "10.40.0.4")]));
+    known.run("10.40.0.4", &["db", "shop-db-1"]);
     known.connect(WEB, &["shop_back", "My.Net"]);
     known.connect([10, 40, 0, 2], &["blog_default"]);
-    known.connect([10, 40, 0, 4], &[]);
+    known.connect([10, 40, 0, 4], &["shop_back"]);
+    known.run("10.40.0.5", &["db", "shop-db-2"]);
+    known.connect([10, 40, 0, 5], &["My.Net"]);
     let ask = |client, name: &str| {
         known.with_scope(client, |scope| scope.resolve_outside_domain(name).map(Meaning::into_addresses))
     };
-    for name in ["db.shop_back", "db.my.net"] {
-        assert_eq!(ask(WEB, name), Some([[10, 40, 0, 4].into()].into()));
+    for (name, last) in [("db.shop_back", 4), ("db.my.net", 5)] {
+        assert_eq!(ask(WEB, name), Some([[10, 40, 0, last].into()].into()));
         assert_eq!(ask(OUTSIDER, name), None);
     }
     for name in ["db.shop_front", "dbmy.net", "www.my.net", "blog-db-1.my.net"] {
         assert_eq!(ask(WEB, name), None, "{name}");
     }
-    known.identities.local.insert(OUTSIDER.into(), None);
+    known.pending.insert(OUTSIDER.into());
     let waits = |name: &str| known.with_scope(OUTSIDER, |scope| scope.needs_networks(name));
     assert_eq!(["db.shop_back", "db.shop", "db.com", "www.test"].map(waits), [true, false, false, false]);
 }
@@ -244,7 +239,7 @@ fn name_with_a_network_holds_only_for_its_members() {
 #[test]
 fn name_with_a_network_means_its_members_of_all_projects() {
     let (mut known, of_blog) = next_to_blog();
-    known.listings.push(listing(&[("db", "10.40.0.4"), ("shop-db-1", "10.40.0.4")]));
+    known.run("10.40.0.4", &["db", "shop-db-1"]);
     known.connect(WEB, &["shop_back", "shop_default", "shared"]);
     known.connect([10, 40, 0, 2], &["shared"]);
     known.connect([10, 40, 0, 4], &["shop_back"]);
@@ -271,7 +266,7 @@ fn random_names_of_one_namespace_displace_no_other_service() {
     assert!(jobs.iter().filter(|job| known.services.contains(job, "ci")).count() < 10_000);
 }
 
-/// The identities of node 0 never arrive. The containers of node 2 have chosen names that do not show their projects.
+/// The runtime of node 0 reports no identities. The containers of node 2 have chosen names that do not show their projects.
 const NODE_COUNT: u8 = 3;
 
 /// Each node has one address, which the `db` of either project can get.
@@ -279,8 +274,7 @@ const NODE_COUNT: u8 = 3;
 enum Event {
     Run(u8, &'static str),
     Stop(u8),
-    NamesArrive(u8),
-    IdentitiesArrive(u8),
+    RecordArrives(u8),
     NodeIsLost(u8),
     AgentRestarts,
     ClientRestarts,
@@ -292,8 +286,7 @@ fn event() -> impl Strategy<Value = Event> {
     prop_oneof![
         4 => (0..NODE_COUNT, project).prop_map(|(node, project)| Event::Run(node, project)),
         1 => (0..NODE_COUNT).prop_map(Event::Stop),
-        4 => (0..NODE_COUNT).prop_map(Event::NamesArrive),
-        3 => (1..NODE_COUNT).prop_map(Event::IdentitiesArrive),
+        4 => (0..NODE_COUNT).prop_map(Event::RecordArrives),
         1 => (0..NODE_COUNT).prop_map(Event::NodeIsLost),
         1 => Just(Event::AgentRestarts),
         1 => Just(Event::ClientRestarts),
@@ -301,62 +294,56 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// The `db` of each node: the one that runs, and those whose names and identity have reached the client's agent.
+/// The `db` of each node, with its project: the one that runs, and the one whose record the client's agent has.
 #[derive(Default)]
 struct History {
-    running: BTreeMap<u8, LabelledContainer>,
-    named: BTreeMap<u8, LabelledContainer>,
-    identified: BTreeMap<u8, LabelledContainer>,
-    client: Option<LabelledContainer>,
+    running: BTreeMap<u8, (&'static str, ContainerRecord)>,
+    listed: BTreeMap<u8, (&'static str, ContainerRecord)>,
+    client: Option<Identity>,
     known: Knowledge,
 }
 
 impl History {
     fn apply(&mut self, event: Event) {
-        let deliver = |to: &mut BTreeMap<_, _>, node| match self.running.get(&node) {
-            Some(db) => drop(to.insert(node, db.clone())),
-            None => drop(to.remove(&node)),
-        };
         match event {
-            Event::NamesArrive(node) => deliver(&mut self.named, node),
-            Event::IdentitiesArrive(node) => deliver(&mut self.identified, node),
+            Event::RecordArrives(node) => {
+                self.listed.remove(&node);
+                self.listed.extend(self.running.get(&node).map(|db| (node, db.clone())));
+            }
             Event::Run(node, project) => {
-                let mut db = identity(project, "db", Ipv4Addr::new(10, 40, node, 2));
+                let mut db = identity(project, "db");
                 if node == 2 {
                     db.name = format!("{project}store");
                 }
-                self.running.insert(node, db);
+                let record = record(&format!("10.40.{node}.2"), &["db", &db.name]);
+                self.running.insert(
+                    node,
+                    (project, ContainerRecord { identity: (node != 0).then_some(db), ..record }),
+                );
             }
             Event::Stop(node) => drop(self.running.remove(&node)),
-            Event::NodeIsLost(node) => drop(self.named.remove(&node)),
+            Event::NodeIsLost(node) => drop(self.listed.remove(&node)),
             Event::AgentRestarts => {
                 self.known.services = serde_json::from_value(serde_json::json!(self.known.services)).unwrap();
-                (self.named, self.client) = (BTreeMap::new(), None);
+                (self.listed, self.client) = (BTreeMap::new(), None);
             }
             Event::ClientRestarts => self.client = None,
             Event::ClientIsIdentified { has_run_db } => {
                 if has_run_db {
                     self.known.services.add_local("db", "shop", 0);
                 }
-                self.client = Some(identity("shop", "web", WEB));
+                self.client = Some(identity("shop", "web"));
             }
         }
-        let names =
-            |db: &LabelledContainer| ["db", &db.name].map(|name| entry(name, db.address.into())).into();
-        self.known.listings = self.named.values().map(names).map(sorted_listing).collect();
-        let labels =
-            NodeLabels { containers: self.identified.values().cloned().collect(), ..NodeLabels::default() };
-        self.known.identities = IdentityTable::default();
-        self.known.identities.add_listing(&Arc::new(signed(labels)), |_| true);
-        self.known.identities.local.insert(WEB.into(), self.client.clone());
+        let client = ContainerRecord { identity: self.client.clone(), ..record(&WEB.to_string(), &[]) };
+        self.known.containers = self.listed.values().map(|(_, db)| db.clone()).chain([client]).collect();
+        self.known.pending = [WEB.into()].into_iter().filter(|_| self.client.is_none()).collect();
         self.known.learn(0);
     }
 
-    /// Returns the addresses of which the agent can know that they are the `db` of a project.
     fn addresses_of(&self, project: &str) -> BTreeSet<IpAddr> {
-        let recognisable =
-            self.named.iter().filter(|&(node, db)| *node != 2 || self.identified.get(node) == Some(db));
-        recognisable.filter(|(_, db)| db.namespace == project).map(|(_, db)| db.address.into()).collect()
+        let own = self.listed.values().filter(|(of, _)| *of == project);
+        own.map(|(_, db)| db.addresses[0].address.into()).collect()
     }
 }
 
@@ -368,7 +355,7 @@ proptest! {
         for event in events {
             history.apply(event);
             let (own, other) = (history.addresses_of("shop"), history.addresses_of("blog"));
-            let all: BTreeSet<IpAddr> = history.named.values().map(|db| db.address.into()).collect();
+            let all = &own | &other;
             has_db |= !own.is_empty() || matches!(event, Event::ClientIsIdentified { has_run_db: true });
             let answer = history.known.ask(WEB, "db");
             if history.client.is_some() {

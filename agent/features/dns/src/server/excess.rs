@@ -28,11 +28,10 @@ impl Server {
     }
 
     fn excess_warning(&self, Excess { client, quota }: Excess) -> String {
-        let directory = self.inputs.directory.borrow();
-        let listings = self.live_listings(&directory);
+        let table = self.inputs.table.borrow();
         let sender = if Some(client) == self.address() {
             "a program of this node".to_owned()
-        } else if let Some(name) = reverse_name(client, &listings) {
+        } else if let Some(name) = reverse_name(client, table.names()) {
             format!("the container {name} ({client})")
         } else {
             format!("the container {client}")

@@ -1,11 +1,8 @@
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use weave_proto::peer::directory::{Directory, ListedPeer};
-
 use super::*;
-use crate::liveness::live_peers;
-use crate::scope::tests::{Knowledge, OUTSIDER, listing};
+use crate::liveness::lost_peers;
+use crate::scope::tests::{Knowledge, OUTSIDER, record};
 
 fn request(name: &str, kind: RecordType) -> Message {
     let mut request = Message::query();
@@ -15,16 +12,18 @@ fn request(name: &str, kind: RecordType) -> Message {
 
 /// Returns the records of the answer, or else its code.
 fn answer(request: &Message) -> String {
-    let one = listing(&[
-        ("a.shop", "10.32.0.4"),
-        ("printer", "192.0.2.7"),
-        ("web", "10.32.0.2"),
-        ("web", "fd00::2"),
-    ]);
-    let other = listing(&[("db", "10.40.0.3"), ("web", "10.32.0.2"), ("web", "10.40.0.3")]);
+    let mut web = record("10.32.0.2", &["web"]);
+    web.names
+        .push(weave_proto::containers::DnsName { name: "web".into(), address: "fd00::2".parse().unwrap() });
+    let containers = vec![
+        web,
+        record("10.32.0.4", &["a.shop"]),
+        record("192.0.2.7", &["printer"]),
+        record("10.40.0.3", &["db", "web"]),
+        record("10.44.0.2", &["cache", "my_app-cache-1"]),
+    ];
     let zone = Zone { domain: "weave.local".parse().unwrap(), ttl: 1 };
-    let project = listing(&[("cache", "10.44.0.2"), ("my_app-cache-1", "10.44.0.2")]);
-    let mut known = Knowledge { listings: vec![one, other, project], ..Knowledge::default() };
+    let mut known = Knowledge { containers, ..Knowledge::default() };
     known.services.add_local("db", "shop", 0);
     known.nodes.insert([10, 32, 0, 1].into(), crate::node_name("Hub.example.com").unwrap());
     let ranges = ["10.32.0.0/12".parse().unwrap()];
@@ -84,7 +83,7 @@ fn each_query_is_answered_or_forwarded() {
 #[test]
 fn only_negative_answers_of_the_domain_have_its_soa() {
     let zone = Zone { domain: "weave.local".parse().unwrap(), ttl: 7 };
-    let known = Knowledge { listings: vec![listing(&[("db", "10.32.0.2")])], ..Knowledge::default() };
+    let known = Knowledge { containers: vec![record("10.32.0.2", &["db"])], ..Knowledge::default() };
     let authorities = |name, kind| {
         let records = known
             .with_scope(OUTSIDER, |scope| zone.answer(&request(name, kind), scope, &[]))
@@ -107,13 +106,11 @@ fn updates_and_requests_without_a_question_are_refused() {
 
 #[test]
 fn names_outlast_their_agent_while_their_node_replies() {
-    let (listing, lost) = (Arc::new(listing(&[])), Instant::now());
-    let owner = listing.owner;
-    let directory = Directory::from([(owner, ListedPeer { listing, unreachable_since: Some(lost) })]);
+    let (owner, lost) = (weave_proto::PeerName::from_bits([2; 6]), Instant::now());
     let at = |seconds| lost + Duration::from_secs(seconds);
     for (reply, end) in [(None, 10), (Some(100), 110), (Some(3599), 3600)] {
         let replies = reply.map(|seconds| (owner, at(seconds))).into_iter().collect();
-        let count = |seconds| live_peers(&directory, &replies, at(seconds)).len();
-        assert_eq!([count(end - 1), count(end)], [1, 0], "{reply:?}");
+        let count = |seconds| lost_peers(&[(owner, lost)].into(), &replies, at(seconds)).len();
+        assert_eq!([count(end - 1), count(end)], [0, 1], "{reply:?}");
     }
 }

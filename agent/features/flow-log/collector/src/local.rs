@@ -21,7 +21,8 @@ use weave_proto::local::status::AllocationStatus;
 use weave_status::containers::{is_endpoint, label, short_id};
 
 use super::clock::now_ms;
-use weave_containers::{Identities, to_pod};
+use weave_container_records::{LocalContainer, to_pod};
+use weave_containers::Identities;
 
 /// The holders of this node's addresses. Cheap to clone.
 #[derive(Debug, Clone)]
@@ -306,8 +307,8 @@ impl LocalEnds {
         let container =
             self.identities.container_of(allocation).or_else(|| self.identities.departed_of(allocation));
         let name = container_name(allocation);
-        if let Some(Ok(identity)) = container.as_ref().map(|container| &container.identity) {
-            let workload = Workload::from(&to_pod(identity));
+        if let Some(LocalContainer { identity: Ok(identity), attached, .. }) = &container {
+            let workload = Workload::from(&to_pod(identity, &attached.networks));
             let end = if self.merges_replicas {
                 End::Workload(workload)
             } else {

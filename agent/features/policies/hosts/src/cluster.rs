@@ -1,18 +1,20 @@
 //! Makes the objects of a cluster from containers and peers. It has no I/O.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use weave_control_plane::NodeSnapshot;
 use weave_policy::{ClusterState, Node, ObjectName, Pod};
 use weave_policy_engine::ContainerNames;
-use weave_proto::peer::labels::LabelledContainer;
+use weave_proto::containers::{ContainerTable, Holder};
+use weave_proto::identity::Identity;
+use weave_proto::networks::Network;
 use weave_proto::{Cidr, Ipv6Range, PeerName};
 
 use super::content::FolderPolicies;
 use super::node_names::HostNames;
-use weave_containers::{LocalContainer, to_pod};
+use weave_container_records::{LocalContainer, to_pod};
 
 /// What the objects for the nodes are made from. In a large mesh, comparing this is much faster than making them.
 #[derive(PartialEq, Eq)]
@@ -30,7 +32,7 @@ impl Nodes {
     pub(super) fn new(
         me: PeerName,
         snapshot: Option<&NodeSnapshot>,
-        labelling_peers: &BTreeMap<PeerName, Vec<IpAddr>>,
+        table: &ContainerTable,
         names: Arc<HostNames>,
     ) -> Self {
         let mut nodes = Self { addresses: Vec::new(), ipv6: None, labelled_ranges: Vec::new(), names };
@@ -43,7 +45,8 @@ impl Nodes {
             nodes.addresses.push((route.peer, route.overlay));
             let in_range = |range: &Cidr| snapshot.peer_extra_addresses.range(range.first()..=range.last());
             nodes.addresses.extend(route.ranges.iter().flat_map(in_range).map(|&extra| (route.peer, extra)));
-            if labelling_peers.contains_key(&route.peer) {
+            if table.peers().get(&route.peer).is_some_and(|peer| peer.has_policies && peer.version.is_some())
+            {
                 let twins = route.ranges.iter().filter_map(|&range| snapshot.ipv6?.part(range));
                 nodes.labelled_ranges.extend(route.ranges.iter().copied().chain(twins));
             }
@@ -105,23 +108,36 @@ impl Objects {
     pub(super) fn add_local(&mut self, container: &LocalContainer) {
         let port = &container.attached.port;
         if let Ok(identity) = &container.identity {
-            let name = self.add_pod(self.me, identity);
+            let name = self.add_pod(self.me, port.address, identity, &container.attached.networks);
             self.names.insert(port, name);
         } else if container.is_pending {
             self.pending.extend(self.with_twin(port.address));
         }
     }
 
+    /// Adds the pod for a container of another node, if its labels are known.
+    pub(super) fn add_remote(&mut self, address: IpAddr, Holder { peer, record }: &Holder) {
+        if let Some(identity) = &record.identity {
+            self.add_pod(*peer, address, identity, &record.networks);
+        }
+    }
+
     /// Adds the pod for a container, and returns its name. If an earlier pod has the container's name, it is
     /// `NAME@ADDRESS`. The name of a container has no `@`, so no container can take the pod of another.
-    pub(super) fn add_pod(&mut self, peer: PeerName, container: &LabelledContainer) -> ObjectName {
-        let [plain, with_address] = pod_names(container);
+    fn add_pod(
+        &mut self,
+        peer: PeerName,
+        address: IpAddr,
+        identity: &Identity,
+        networks: &[Network],
+    ) -> ObjectName {
+        let [plain, with_address] = pod_names(address, identity);
         let unique = if self.cluster.pods.contains_key(&plain) { with_address } else { plain };
         let pod = Pod {
             name: unique.name.clone(),
-            addresses: self.with_twin(container.address.into()).into(),
+            addresses: self.with_twin(address).into(),
             node: peer.to_string().into(),
-            ..to_pod(container)
+            ..to_pod(identity, networks)
         };
         self.cluster.pods.insert(unique.clone(), pod.into());
         unique
@@ -140,8 +156,6 @@ impl Objects {
 }
 
 /// Returns the two names that the pod of a container can have: see [`Objects::add_pod`].
-pub(super) fn pod_names(
-    LabelledContainer { address, namespace, name, .. }: &LabelledContainer,
-) -> [ObjectName; 2] {
+pub(super) fn pod_names(address: IpAddr, Identity { namespace, name, .. }: &Identity) -> [ObjectName; 2] {
     [ObjectName::new(namespace, name), ObjectName::new(namespace, &format!("{name}@{address}"))]
 }

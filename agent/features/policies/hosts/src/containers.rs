@@ -4,106 +4,99 @@
 //! namesakes are replaced together, and the result equals that of adding all containers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
+use weave_containers::LocalContainers;
 use weave_policy_engine::RemovedContainers;
-use weave_proto::PeerName;
-use weave_proto::identity::IdentityTable;
+use weave_proto::containers::Holder;
+use weave_proto::identity::Identity;
 use weave_proto::local::cni::AttachmentKey;
-use weave_proto::peer::labels::LabelledContainer;
 
 use super::cluster::{Objects, pod_names};
-use weave_containers::LocalContainers;
+
+/// The containers of the other nodes, by their addresses.
+pub(super) type RemoteContainers = BTreeMap<IpAddr, Holder>;
 
 /// The containers that the engine has.
 pub(super) struct KnownContainers {
     local: LocalContainers,
-    remote: IdentityTable,
+    remote: RemoteContainers,
 }
 
 impl KnownContainers {
     /// Adds the containers of this node and those of the other nodes to `objects`.
-    pub(super) fn add_all(objects: &mut Objects, local: &LocalContainers, remote: IdentityTable) -> Self {
-        for container in local.values() {
-            objects.add_local(container);
-        }
-        for (peer, container) in remote.remote() {
-            objects.add_pod(peer, container);
-        }
-        Self { local: local.clone(), remote }
+    pub(super) fn add_all(objects: &mut Objects, local: &LocalContainers, remote: &RemoteContainers) -> Self {
+        local.values().for_each(|container| objects.add_local(container));
+        remote.iter().for_each(|(&address, holder)| objects.add_remote(address, holder));
+        Self { local: local.clone(), remote: remote.clone() }
     }
 
-    /// Adds only the changed containers, their namesakes and the pending ones to `objects`. `changed` has the keys of
-    /// the local ones. Returns what the engine must remove, unless `objects` has it.
+    /// Adds only the changed containers, their namesakes and the pending ones to `objects`. Each side comes with the keys that
+    /// have changed. Returns what the engine must remove, unless `objects` has it.
     pub(super) fn add_changed(
         &mut self,
         objects: &mut Objects,
-        local: &LocalContainers,
-        changed: &BTreeSet<AttachmentKey>,
-        remote: IdentityTable,
+        (local, keys): (&LocalContainers, &BTreeSet<AttachmentKey>),
+        (remote, addresses): (&RemoteContainers, &BTreeSet<IpAddr>),
     ) -> RemovedContainers {
         let mut removed = RemovedContainers::default();
         // The old and the new identities of the changed containers.
-        let mut identities = changed_remote(&self.remote, &remote);
-        for key in changed {
-            if let Some(old) = self.local.remove(key) {
-                identities.extend(old.identity.ok());
-                removed.ports.push(old.attached.port);
+        let mut identities = Vec::new();
+        for key in keys {
+            let (old, new) = (self.local.remove(key), local.get(key));
+            for container in old.iter().chain(new) {
+                identities
+                    .extend(container.identity.clone().ok().map(|it| (container.attached.port.address, it)));
             }
-            if let Some(new) = local.get(key) {
-                identities.extend(new.identity.clone().ok());
-                self.local.insert(key.clone(), new.clone());
-            }
+            removed.ports.extend(old.map(|old| old.attached.port));
+            self.local.extend(new.map(|new| (key.clone(), new.clone())));
         }
-        self.remote = remote;
+        for &address in addresses {
+            let (old, new) = (self.remote.remove(&address), remote.get(&address));
+            identities
+                .extend(old.iter().chain(new).filter_map(|it| Some((address, it.record.identity.clone()?))));
+            self.remote.extend(new.map(|new| (address, new.clone())));
+        }
 
-        removed.pods.extend(identities.iter().flat_map(pod_names));
-        let names: BTreeSet<_> = identities.iter().map(name_of).collect();
-        let mut is_namesake = |container: &LabelledContainer| {
-            let is_affected = names.contains(&name_of(container));
-            if is_affected {
-                removed.pods.extend(pod_names(container));
-            }
-            is_affected
+        removed.pods.extend(identities.iter().flat_map(|(address, identity)| pod_names(*address, identity)));
+        let names: BTreeSet<_> = identities.iter().map(|(_, identity)| name_of(identity)).collect();
+        let mut is_namesake = |address, identity: Option<&Identity>| {
+            let affected = identity.filter(|identity| names.contains(&name_of(identity)));
+            removed.pods.extend(affected.into_iter().flat_map(|identity| pod_names(address, identity)));
+            affected.is_some()
         };
         for container in self.local.values() {
-            if container.is_pending || container.identity.as_ref().is_ok_and(&mut is_namesake) {
+            if container.is_pending
+                || is_namesake(container.attached.port.address, container.identity.as_ref().ok())
+            {
                 objects.add_local(container);
             }
         }
-        for (peer, container) in self.remote.remote().filter(|(_, container)| is_namesake(container)) {
-            objects.add_pod(peer, container);
+        for (&address, holder) in &self.remote {
+            if is_namesake(address, holder.record.identity.as_ref()) {
+                objects.add_remote(address, holder);
+            }
         }
         removed
     }
 }
 
-fn name_of(container: &LabelledContainer) -> (&str, &str) {
-    (&container.name, &container.namespace)
-}
-
-/// Returns the old and the new versions of the containers in which two tables differ.
-fn changed_remote(old: &IdentityTable, new: &IdentityTable) -> Vec<LabelledContainer> {
-    if old == new {
-        return Vec::new();
-    }
-    let [old, new] = [old, new].map(|table| -> BTreeMap<_, (PeerName, &LabelledContainer)> {
-        table.remote().map(|listed| (listed.1.address, listed)).collect()
-    });
-    let differing = old.iter().chain(&new).filter(|(address, _)| old.get(*address) != new.get(*address));
-    differing.map(|(_, &(_, container))| container.clone()).collect()
+fn name_of(identity: &Identity) -> (&str, &str) {
+    (&identity.name, &identity.namespace)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::content::FolderPolicies;
-    use weave_containers::samples::container;
+    use weave_container_records::samples::container;
+    use weave_proto::PeerName;
 
     #[test]
     fn changes_lead_to_the_same_pods_as_a_complete_list() {
         let objects = || Objects::new(FolderPolicies::default(), PeerName::from_bits([2; 6]), None);
         let mut local = LocalContainers::new();
-        let mut known = KnownContainers::add_all(&mut objects(), &local, IdentityTable::default());
+        let mut known = KnownContainers::add_all(&mut objects(), &local, &BTreeMap::new());
         let mut pods = BTreeMap::<weave_policy::ObjectName, _>::new();
 
         // Each step starts, renames or ends the container with this address.
@@ -126,13 +119,17 @@ mod tests {
                 local.insert(key.clone(), container(last, name, &[]));
             }
             let mut changed = objects();
-            let removed = known.add_changed(&mut changed, &local, &[key].into(), IdentityTable::default());
+            let removed = known.add_changed(
+                &mut changed,
+                (&local, &[key].into()),
+                (&BTreeMap::new(), &BTreeSet::new()),
+            );
             assert_eq!(changed.cluster.pods.keys().any(|pod| &*pod.name == "other"), name == "other");
             pods.retain(|name, _| !removed.pods.contains(name));
             pods.extend(changed.cluster.pods);
 
             let mut all = objects();
-            KnownContainers::add_all(&mut all, &local, IdentityTable::default());
+            KnownContainers::add_all(&mut all, &local, &BTreeMap::new());
             assert_eq!(pods, all.cluster.pods, "after {last} {name}");
         }
     }

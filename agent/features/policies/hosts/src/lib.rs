@@ -5,8 +5,8 @@
 //!
 //! ```text
 //!   folder or mesh ── policies, namespaces ───┐
-//!   identity ──────── this node's containers ─┼─> cluster ─> policy engine ─> kernel
-//!   event loop ────── other nodes' containers ┘
+//!   records ───────── all containers ─────────┼─> cluster ─> policy engine ─> kernel
+//!   event loop ────── the nodes ──────────────┘
 //! ```
 //!
 //! Each container becomes a pod. The engine isolates a container until it gets the pod for it. Its packets
@@ -34,7 +34,7 @@ mod tests;
 mod warnings;
 mod writers;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -45,21 +45,21 @@ use futures_util::future::OptionFuture;
 use tokio::sync::watch;
 use tokio::task::block_in_place;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
-use weave_control_plane::{ControlPlane, NodeSnapshot};
+use weave_control_plane::NodeSnapshot;
 use weave_dns::ServiceRegistry;
 use weave_event_loop::{EventLoopHandle, MembersReceiver};
 use weave_os::changes::ChangedKeys;
-use weave_policy::{ClusterState, Compiler};
+use weave_policy::{ClusterState, Compiler, Withheld};
 use weave_policy_engine::{PacketHold, PolicyHandle, RemovedContainers};
 use weave_proto::PeerName;
-use weave_proto::identity::IdentityTable;
+use weave_proto::containers::ContainerTable;
 use weave_proto::local::cni::AttachmentKey;
 use weave_reporting::holds::Holds;
 use weave_reporting::notes::{Notes, ProblemKind};
 use weave_state_files::data_dir::DataFile;
 
 use self::cluster::{Nodes, Objects};
-use self::containers::KnownContainers;
+use self::containers::{KnownContainers, RemoteContainers};
 use self::content::FolderPolicies;
 pub use self::folder::{Folder, FolderContent};
 pub use self::mesh::MeshPolicies;
@@ -71,7 +71,7 @@ use weave_containers::{Identities, LocalContainers, UpdateRequests, resolvers};
 use weave_exit_nodes::ExitsHandle;
 
 /// How long the first packets of a container wait for its labels to reach the policies of other nodes. The
-/// control plane sends this node's listing at most every 100 ms.
+/// control plane sends this node's listing to an agent of 0.7.0 at most every 100 ms.
 const GOSSIP_DELAY: Duration = Duration::from_millis(120);
 
 /// The task that keeps the engine's objects up to date.
@@ -90,7 +90,6 @@ pub struct HostPolicies<A, P> {
     /// Gets the hash of the policies, which peers compare with their own.
     pub policy_hash: watch::Sender<Option<u64>>,
     pub snapshots: watch::Receiver<Option<NodeSnapshot>>,
-    pub label_changes: watch::Receiver<()>,
     pub members: MembersReceiver,
     /// Keeps what the policies have referred to.
     pub references_file: DataFile,
@@ -99,29 +98,12 @@ pub struct HostPolicies<A, P> {
     pub notes: Notes,
 }
 
-/// What the control plane knows about the other nodes, at one moment. With separate readings, the containers of a
-/// new peer could count as ones without labels.
-struct MeshSnapshot {
-    /// The peers that list their containers, each with its extra addresses.
-    peers: BTreeMap<PeerName, Vec<IpAddr>>,
-    identities: IdentityTable,
-    host_names: Arc<node_names::HostNames>,
-}
-
-impl MeshSnapshot {
-    fn read(control_plane: &ControlPlane) -> Self {
-        Self {
-            peers: control_plane.labelling_peers(),
-            identities: control_plane.remote_identities(),
-            host_names: node_names::read(control_plane).into(),
-        }
-    }
-}
-
 /// What one update of the engine leaves for the next.
 struct EngineState {
     host_resolvers: watch::Receiver<BTreeSet<IpAddr>>,
     changed_containers: ChangedKeys<(AttachmentKey, IpAddr)>,
+    changed_remote: ChangedKeys<IpAddr>,
+    host_names: Arc<node_names::HostNames>,
     /// What the engine has: the nodes, the containers, and all other objects.
     sent: Option<(Option<Nodes>, KnownContainers, ClusterState)>,
     known_networks: KnownNetworks,
@@ -232,18 +214,20 @@ impl<A: AddressAllocator, P: PortManager> HostPolicies<A, P> {
         }
 
         let mut local = self.identities.local();
+        let (table, (mut mesh, changed_remote)) = (self.identities.table(), self.identities.mesh_changes());
         let hold = PacketHold::default();
         let mut held = BTreeSet::new();
         let mut checked_hash = None;
         let mut state = EngineState {
             host_resolvers,
             changed_containers: self.identities.local_changes(),
+            changed_remote,
+            host_names: self.event_loop.read(node_names::read).await?.into(),
             sent: None,
             known_networks: KnownNetworks::default(),
             allowed_outside: BTreeSet::new(),
         };
-        // Reading the mesh takes time for each peer and container, so a change of this node's containers uses the last reading.
-        let mut last_mesh = None;
+        let mut has_new_nodes = false;
         loop {
             let in_force = policies.current();
             self.publish_hash(in_force.as_ref());
@@ -251,8 +235,19 @@ impl<A: AddressAllocator, P: PortManager> HostPolicies<A, P> {
                 None if policies.folder.is_some() => self.engine.read(enforced_policies).await,
                 known => known,
             };
-            let mesh = self.read_mesh(last_mesh.take()).await?;
-            let update = self.next_update(&mut state, &local.borrow_and_update(), &mesh, in_force);
+            // Reading the nodes takes time for each, so a change of this node's containers uses the last reading.
+            if has_new_nodes
+                || self.snapshots.has_changed()?
+                || self.members.has_changed()?
+                || mesh.has_changed()?
+            {
+                self.snapshots.mark_unchanged();
+                self.members.mark_unchanged();
+                mesh.mark_unchanged();
+                state.host_names = self.event_loop.read(node_names::read).await?.into();
+            }
+            has_new_nodes = true;
+            let update = self.next_update(&mut state, &local.borrow_and_update(), &table.borrow(), in_force);
             let Some(EngineUpdate { objects, removed, newcomers, delay, has_snapshot }) = update else {
                 // The rules of the last run stay until the pod CIDR and the nodes are known.
                 self.snapshots.changed().await?;
@@ -292,13 +287,13 @@ impl<A: AddressAllocator, P: PortManager> HostPolicies<A, P> {
 
             tokio::select! {
                 biased;
-                Some(()) = self.requests.accept() => last_mesh = Some(mesh),
-                changed = local.changed() => last_mesh = changed.map(|()| Some(mesh))?,
+                Some(()) = self.requests.accept() => has_new_nodes = false,
+                changed = local.changed() => has_new_nodes = changed.map(|()| false)?,
                 changed = self.snapshots.changed() => changed?,
                 changed = self.members.changed() => changed?,
                 changed = state.host_resolvers.changed() => changed?,
                 changed = policies.changed() => changed?,
-                changed = self.label_changes.changed() => changed?,
+                changed = mesh.changed() => changed?,
             }
         }
     }
@@ -316,72 +311,66 @@ impl<A: AddressAllocator, P: PortManager> HostPolicies<A, P> {
         Ok(())
     }
 
-    /// Returns what the control plane knows. That is `last`, unless the control plane has announced a change since.
-    async fn read_mesh(&mut self, last: Option<MeshSnapshot>) -> Result<MeshSnapshot> {
-        let has_changed = self.snapshots.has_changed()?
-            || self.members.has_changed()?
-            || self.label_changes.has_changed()?;
-        if let Some(last) = last.filter(|_| !has_changed) {
-            return Ok(last);
-        }
-        self.snapshots.mark_unchanged();
-        self.members.mark_unchanged();
-        self.label_changes.mark_unchanged();
-        Ok(self.event_loop.read(MeshSnapshot::read).await?)
-    }
-
     /// Returns what the engine must get next, and informs DNS and the status. `None` while networks must be separated, and
     /// the control plane has published no snapshot.
     fn next_update(
         &self,
         state: &mut EngineState,
         own: &LocalContainers,
-        mesh: &MeshSnapshot,
+        table: &ContainerTable,
         in_force: Option<FolderPolicies>,
     ) -> Option<EngineUpdate> {
-        let EngineState { host_resolvers, changed_containers, sent, known_networks, allowed_outside } = state;
-        let MeshSnapshot { peers, identities, host_names } = mesh;
+        let EngineState {
+            host_resolvers,
+            changed_containers,
+            changed_remote,
+            host_names,
+            sent,
+            known_networks,
+            allowed_outside,
+        } = state;
         let snapshot = self.snapshots.borrow();
-        let containers = Containers { local: own, remote: identities };
-        let is_separating = containers.need_separation();
-        if is_separating && snapshot.is_none() {
+        let containers = Containers { local: own, table };
+        let is_separating = table.needs_separation();
+        let restricts = is_separating || !table.withheld.is_empty();
+        if restricts && snapshot.is_none() {
             return None;
         }
         self.notes.set(ProblemKind::UnknownNetworks, containers.warning());
         let has_other_nodes = snapshot.as_ref().is_some_and(|snapshot| !snapshot.table.routes.is_empty());
-        let is_judged_elsewhere = !peers.is_empty() || (is_separating && has_other_nodes);
+        let is_judged_elsewhere =
+            table.peers().values().any(|peer| peer.has_policies) || (restricts && has_other_nodes);
         let delay = if is_judged_elsewhere { GOSSIP_DELAY } else { Duration::ZERO };
 
         let mut objects = Objects::new(in_force.unwrap_or_default(), self.me, snapshot.as_ref());
         if let Some(snapshot) = &*snapshot {
             objects.cluster.separation = is_separating.then(|| containers.separation(self.me, snapshot));
+            objects.cluster.withheld = containers.withheld(snapshot);
         }
         objects.cluster.resolvers.extend(host_resolvers.borrow_and_update().iter());
 
         let changed: BTreeSet<_> = changed_containers.take().into_iter().map(|(key, _)| key).collect();
         let mut newcomers = known_networks.update(own, &changed);
-        newcomers.retain(|_| is_separating && has_other_nodes);
+        newcomers
+            .retain(|address| (is_separating && has_other_nodes) || table.withheld.contains_key(address));
         let newcomers =
             BTreeSet::from_iter(newcomers.into_iter().flat_map(|address| objects.with_twin(address)));
 
-        let no_containers = LocalContainers::new();
+        let (no_containers, no_remote) = (LocalContainers::new(), RemoteContainers::new());
+        let changed_remote = changed_remote.take();
         // An engine without rules needs neither containers nor nodes.
-        let (with_pods, remote, nodes) = if self.expects_policies || is_separating {
-            (
-                own,
-                identities.clone(),
-                Some(Nodes::new(self.me, snapshot.as_ref(), peers, Arc::clone(host_names))),
-            )
+        let (with_pods, remote, nodes) = if self.expects_policies || restricts {
+            (own, table.remote(), Some(Nodes::new(self.me, snapshot.as_ref(), table, Arc::clone(host_names))))
         } else {
-            (&no_containers, IdentityTable::default(), None)
+            (&no_containers, &no_remote, None)
         };
-        let mut others = objects.cluster.clone();
+        let mut others = ClusterState { withheld: Withheld::new(), ..objects.cluster.clone() };
         if let Some(separation) = &mut others.separation {
             separation.unlabelled.clear();
         }
         let removed = match sent {
             Some((sent_nodes, known, sent_others)) if *sent_nodes == nodes && *sent_others == others => {
-                Some(known.add_changed(&mut objects, with_pods, &changed, remote))
+                Some(known.add_changed(&mut objects, (with_pods, &changed), (remote, &changed_remote)))
             }
             Some(_) | None => {
                 if let Some(nodes) = &nodes {

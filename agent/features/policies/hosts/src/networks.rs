@@ -4,14 +4,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use weave_control_plane::NodeSnapshot;
-use weave_policy::{Action, ClusterState, Direction, IpBlock, Labels, Peer, Rule, Separation};
-use weave_proto::identity::IdentityTable;
+use weave_policy::{Action, ClusterState, Direction, IpBlock, Labels, Peer, Rule, Separation, Withheld};
+use weave_proto::containers::ContainerTable;
 use weave_proto::local::cni::AttachmentKey;
 use weave_proto::networks::{Membership, Network, network_labels};
 use weave_proto::{Cidr, PeerName};
 
 use super::summary::first_of;
-use weave_containers::{LocalContainer, LocalContainers};
+use weave_container_records::LocalContainer;
+use weave_containers::LocalContainers;
 
 /// The groups of multicast of both families, each as its first address and its prefix length.
 const GROUPS: [(IpAddr, u8); 2] = [
@@ -22,18 +23,28 @@ const GROUPS: [(IpAddr, u8); 2] = [
 /// The containers of the mesh, at one moment.
 pub(super) struct Containers<'a> {
     pub(super) local: &'a LocalContainers,
-    pub(super) remote: &'a IdentityTable,
+    pub(super) table: &'a ContainerTable,
 }
 
 impl Containers<'_> {
-    /// Returns whether any container is in another network than `weave`.
-    pub(super) fn need_separation(&self) -> bool {
-        let mut local = self.local.values().flat_map(|container| &container.attached.networks);
-        let labelled = self.remote.remote().map(|(_, container)| &container.labels);
-        let mut remote = labelled.chain(self.remote.unlabelled.values());
-        let default = Network::default();
-        local.any(|network| *network != default)
-            || remote.any(|labels| !Membership::from(labels).is_default())
+    /// Returns the ranges from which this node's reused addresses are withheld.
+    pub(super) fn withheld(&self, snapshot: &NodeSnapshot) -> Withheld {
+        let mut withheld = Withheld::new();
+        for (&address, peers) in &self.table.withheld {
+            let ranges = peers
+                .iter()
+                .filter_map(|&peer| snapshot.table.route(peer))
+                .flat_map(|route| route.ranges.iter());
+            let ranges =
+                ranges.flat_map(|&range| [Some(range), snapshot.ipv6.and_then(|ipv6| ipv6.part(range))]);
+            let blocks = BTreeSet::from_iter(
+                ranges.flatten().map(|it| IpBlock { cidr: it.into(), except: Vec::new() }),
+            );
+            let twin = snapshot.ipv6.and_then(|range| range.address(address));
+            withheld.extend(twin.map(|twin| (twin.into(), blocks.clone())));
+            withheld.insert(address, blocks);
+        }
+        withheld
     }
 
     /// Returns the addresses to which the separation applies.
@@ -41,7 +52,7 @@ impl Containers<'_> {
         // The Nodes of a cluster list no networks for their pods.
         let mut exempt = Vec::<Cidr>::new();
         for route in &snapshot.dual_stack_table().routes {
-            if !self.remote.separating_peers.contains(&route.peer) {
+            if self.table.peers().get(&route.peer).is_some_and(|peer| !peer.separates_networks) {
                 exempt.extend(route.ranges.iter().copied());
             }
         }
@@ -55,12 +66,10 @@ impl Containers<'_> {
         let external = addresses.filter(|&address| !snapshot.universe.contains(address)).map(Cidr::host);
         let ranges = external.chain([snapshot.universe]).chain(snapshot.ipv6.map(|range| range.cidr()));
 
-        let own = self.local.values().filter(|container| container.identity.is_err());
-        let own = own
-            .map(|container| (container.attached.port.address, network_labels(&container.attached.networks)));
+        let holders = self.table.remote().iter().chain(self.table.local());
         let mut unlabelled = BTreeMap::new();
-        for (address, labels) in own.chain(self.remote.unlabelled.clone()) {
-            let labels = Labels::from(labels);
+        for (&address, holder) in holders.filter(|(_, holder)| holder.record.identity.is_none()) {
+            let labels = Labels::from(network_labels(&holder.record.networks));
             if let Some(twin) = snapshot.ipv6.and_then(|range| range.address(address)) {
                 unlabelled.insert(twin.into(), labels.clone());
             }

@@ -2,8 +2,10 @@ mod releases;
 
 use std::fs;
 
+use weave_proto::containers::{ContainerRecord, Holder};
+
 use super::*;
-use weave_containers::samples::container;
+use weave_container_records::samples::container;
 
 const POLICY: &str = "\
 apiVersion: networking.k8s.io/v1
@@ -17,7 +19,9 @@ fn containers_with_one_name_keep_their_own_labels() {
     let [me, other] = [2, 6].map(|bits| PeerName::from_bits([bits; 6]));
     let mut objects = Objects::new(FolderPolicies::default(), me, None);
     objects.add_local(&container(1, "web", &[("role", "own")]));
-    objects.add_pod(other, &container(2, "web", &[("role", "other")]).identity.unwrap());
+    let identity = container(2, "web", &[("role", "other")]).identity.ok();
+    let record = ContainerRecord { identity, ..ContainerRecord::default() }.into();
+    objects.add_remote([10, 32, 0, 2].into(), &Holder { peer: other, record });
     for (number, name, role) in [(1, "web", "own"), (2, "web@10.32.0.2", "other")] {
         let pod = objects.cluster.endpoint([10, 32, 0, number].into()).pod.unwrap();
         assert_eq!(

@@ -7,12 +7,13 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::sync::watch;
-use weave_proto::peer::labels::NAMESPACE_LABEL;
+use weave_proto::labels::NAMESPACE_LABEL;
 use weave_reporting::notes::{Notes, ProblemKind};
 
 use super::content::FolderPolicies;
 use super::summary::first_of;
-use weave_containers::{LocalContainer, LocalContainers};
+use weave_container_records::LocalContainer;
+use weave_containers::LocalContainers;
 
 /// The time between two checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

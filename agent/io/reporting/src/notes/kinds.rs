@@ -157,8 +157,18 @@ kinds! {
         UnsavedPolicyMark: Warning,
         /// The policies that this node enforces cannot be saved.
         UnsavedEnforcedPolicies: Warning,
-        /// The labels of other nodes' containers cannot be saved.
+        /// What other nodes list about themselves cannot be saved.
         UnsavedLabels: Warning,
+        /// The containers of other nodes cannot be saved.
+        UnsavedContainers: Warning,
+        /// The former containers of this node cannot be saved.
+        UnsavedHistory: Warning,
+        /// A node that does not answer may take containers for the earlier ones at their addresses.
+        ReusedAddresses: Warning,
+        /// A container of Docker has started, but its ports cannot be published.
+        UnpublishedPorts: Warning,
+        /// Nodes have set up a network in different ways.
+        DifferentNetworks: Warning,
         /// A policy refers to a node, an address or containers that have gone or changed hands.
         PolicyReferences: Warning,
         /// What the policies refer to cannot be saved.

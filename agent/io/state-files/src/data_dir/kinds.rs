@@ -64,7 +64,11 @@ files! {
     FOLDER_POLICIES: "policy-dir.json", "the last good network policies", unsaved: Some(ProblemKind::UnsavedPolicies);
     BEFORE_POLICIES: "before-policies.json", "whether the node has joined before any policies",
         unsaved: Some(ProblemKind::UnsavedPolicyMark);
-    PEER_LABELS: "peer-labels.json", "the labels of other nodes' containers", unsaved: Some(ProblemKind::UnsavedLabels);
+    PEER_LABELS: "peer-labels.json", "what other nodes list about themselves", unsaved: Some(ProblemKind::UnsavedLabels);
+    PEER_CONTAINERS: "peer-containers.json", "the containers of other nodes", unsaved: Some(ProblemKind::UnsavedContainers);
+    CONTAINER_HISTORY: "container-history.json", "the former containers of this node",
+        loss: "a node that is off may give a reused address the rights of its former container",
+        unsaved: Some(ProblemKind::UnsavedHistory);
     ROUTES: "routes.json", "the routes from Kubernetes", unsaved: Some(ProblemKind::UnsavedRoutes);
     UPLINKS: "uplinks.json", "the uplinks of exit nodes",
         loss: "the node has forgotten to which networks it had a way of its own",

@@ -3,11 +3,12 @@
 //! A *listing* has the entries of one peer, its *owner*. *News* announce the versions of listings, and a
 //! *summary* is a hash of all versions. The [parent module](super) describes the protocol.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use weave_proto::peer::directory::{ListedPeer, Listing};
+use weave_proto::PeerName;
+use weave_proto::peer::directory::{Changes, ListedPeer, Listing};
 use weave_proto::peer::{DirectoryMessage, MAX_PEERS, VersionStamp};
 use weave_topology::LinkId;
 
@@ -33,14 +34,44 @@ impl<C: Replicated> DirectoryState<C> {
             // The owner is not known yet. Its listing is requested again when it is.
             DirectoryMessage::Listing(listing) => self.on_news(mesh, link, &[listing.stamp()]),
             DirectoryMessage::News(versions) => self.on_news(mesh, link, &versions),
+            DirectoryMessage::Changes(changes) => self.on_changes(mesh, link, *changes, now),
             DirectoryMessage::Request(owners) => {
-                for owner in BTreeSet::from_iter(owners) {
-                    self.send_listing(mesh, link, owner);
-                }
+                self.on_request(mesh, link, owners.into_iter().map(|owner| (owner, None)).collect());
+            }
+            DirectoryMessage::ChangesRequest(bases) => {
+                self.on_request(mesh, link, bases.into_iter().map(|base| (base.name, Some(base))).collect());
             }
             DirectoryMessage::Summary(hash) => self.on_summary(mesh, link, hash),
         }
         Ok(())
+    }
+
+    /// Sends the listings of peers. Each comes with the version that the neighbour has.
+    fn on_request(
+        &self,
+        mesh: &mut Mesh<'_>,
+        link: LinkId,
+        owners: BTreeMap<PeerName, Option<VersionStamp>>,
+    ) {
+        for message in owners.into_iter().filter_map(|(owner, base)| self.listing_message(owner, base)) {
+            mesh.send(link, message);
+        }
+    }
+
+    fn on_changes(&mut self, mesh: &mut Mesh<'_>, link: LinkId, changes: Changes<C>, now: Instant) {
+        let Changes { base, listing } = changes;
+        let owner = listing.owner;
+        let known =
+            self.listings.get(&owner).filter(|known| owner != self.me && known.listing.stamp() == base);
+        let Some(known) = known else { return self.on_news(mesh, link, &[listing.stamp()]) };
+
+        let empty = listing.with_entries(C::default());
+        let whole = Listing { entries: known.listing.entries.with_difference(listing.entries), ..empty };
+        if self.on_listing(mesh, link, whole, now).is_err() {
+            // A peer that was restored from a backup may have used a version twice. If the whole listing is rejected too,
+            // that is reported.
+            mesh.send::<C>(link, DirectoryMessage::Request(vec![owner]));
+        }
     }
 
     /// Starts an exchange of versions if a neighbour's summary differs from this peer's.
@@ -81,9 +112,7 @@ impl<C: Replicated> DirectoryState<C> {
             }
         }
 
-        if !requests.is_empty() {
-            mesh.send::<C>(link, DirectoryMessage::Request(requests));
-        }
+        self.request(mesh, link, requests);
         self.renew_own_listing(mesh);
     }
 

@@ -10,9 +10,6 @@ use weave_proto::PeerName;
 use weave_proto::peer::VersionStamp;
 use weave_topology::{ComparisonPace, LinkId, Topology};
 
-/// The minimum interval between two listings that a peer sends. All containers that start in this time share
-/// the next one.
-const PUBLISH_INTERVAL: Duration = Duration::from_millis(100);
 /// The minimum interval between two announcements in a large mesh. So one message announces the listings of
 /// many nodes.
 const LARGE_NEWS_INTERVAL: Duration = Duration::from_millis(500);
@@ -52,8 +49,8 @@ impl OwnListingTimer {
         }
     }
 
-    pub(super) fn on_sent(&mut self, now: Instant) {
-        *self = Self::Sent { next_allowed: now + PUBLISH_INTERVAL };
+    pub(super) const fn on_sent(&mut self, next_allowed: Instant) {
+        *self = Self::Sent { next_allowed };
     }
 }
 

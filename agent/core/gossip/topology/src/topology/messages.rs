@@ -63,7 +63,11 @@ impl Topology {
             Message::Ipam(_) | Message::Donations(_) => {
                 return unexpected(UnexpectedMessage::Ipam);
             }
-            Message::Directory(_) | Message::Labels(_) | Message::Settings(_) | Message::Exits(_) => {
+            Message::Directory(_)
+            | Message::Labels(_)
+            | Message::Containers(_)
+            | Message::Settings(_)
+            | Message::Exits(_) => {
                 return unexpected(UnexpectedMessage::Directory);
             }
             Message::Members(_) => return unexpected(UnexpectedMessage::Members),

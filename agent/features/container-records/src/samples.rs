@@ -1,13 +1,13 @@
 //! A container for the tests of this crate and of others.
 
-use weave_cni_server::descriptions::AttachedContainer;
-use weave_proto::local::cni::{AttachmentKey, ContainerDescription, PodPort};
+use weave_proto::local::cni::{AttachmentKey, ContainerDescription, PodPort, Runtime};
 
-use crate::rules::LocalContainer;
+use crate::{AttachedContainer, LocalContainer};
 
 pub fn container(number: u8, name: &str, labels: &[(&str, &str)]) -> LocalContainer {
     let labels = labels.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect();
     LocalContainer::new(AttachedContainer {
+        runtime: Runtime::Other,
         has_lost_interface: false,
         has_assumed_networks: false,
         has_lost_file: false,

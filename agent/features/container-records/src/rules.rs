@@ -1,28 +1,28 @@
-//! Derives the identity of a container from what its runtime has reported. It has no I/O.
+//! Derives the identity of a container from what its runtime has reported.
 
 use std::collections::BTreeMap;
 
-use weave_cni_server::descriptions::{AttachedContainer, Runtime};
 use weave_flow_log::CONTAINER_NAME_LABEL;
-use weave_policy::{Pod, WorkloadRef, ipv4};
-use weave_proto::identity::{COMPOSE_SERVICE, DEFAULT_NAMESPACE, NOMAD_NAMESPACE};
-use weave_proto::local::cni::ContainerDescription;
-use weave_proto::networks::{MEMBER, Network, is_network_label, network_labels};
-use weave_proto::peer::directory::MAX_NAME_LEN;
-use weave_proto::peer::labels::{
-    ContainerLabels, LabelledContainer, MAX_LABEL_BYTES, MAX_LABELS, NAMESPACE_LABEL, are_valid_labels,
-    is_name_character, is_valid_label, is_valid_namespace,
+use weave_policy::{Pod, WorkloadRef};
+use weave_proto::identity::{
+    COMPOSE_SERVICE, DEFAULT_NAMESPACE, Identity, MAX_LABEL_BYTES, MAX_LABELS, NOMAD_NAMESPACE,
 };
+use weave_proto::labels::{
+    ContainerLabels, MAX_NAME_LEN, NAMESPACE_LABEL, is_name_character, is_valid_label, is_valid_namespace,
+};
+use weave_proto::local::cni::{ContainerDescription, Runtime};
+use weave_proto::networks::{Network, is_network_label, network_labels};
+use weave_proto::peer::containers::MAX_DETAIL_BYTES;
+
+use crate::interface::AttachedContainer;
 
 /// How the keys of Compose's own labels begin.
 const COMPOSE_PREFIX: &str = "com.docker.compose.";
 /// How the keys of podman-compose's further labels begin.
 const PODMAN_COMPOSE_PREFIX: &str = "io.podman.compose.";
-pub(super) const COMPOSE_PROJECT: &str = "com.docker.compose.project";
+pub const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 /// How many characters of its ID name a container that has no name. Runtimes show as many.
-pub(super) const SHORT_ID_LEN: usize = 12;
-/// The lengths of the groups of digits in a UUID.
-const UUID_GROUPS: [usize; 5] = [8, 4, 4, 4, 12];
+pub const SHORT_ID_LEN: usize = 12;
 
 /// Why a container has no identity. Network policies isolate it then.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -39,84 +39,27 @@ pub enum Unidentified {
     NamespaceOfImage,
     #[error("its image is gone, and may have chosen its namespace (create the container again)")]
     UnknownImage,
-    #[error(
-        "it has more than {MAX_LABELS} labels and networks, or more than {MAX_LABEL_BYTES} bytes in them"
-    )]
+    #[error("it has more than {MAX_LABELS} labels, or they take more than {} KiB", MAX_LABEL_BYTES >> 10)]
     TooManyLabels,
+    #[error("the labels of this node's containers take more than {} MiB together", MAX_DETAIL_BYTES >> 20)]
+    NoRoomForLabels,
     #[error("it has no IPv4 address")]
     NoIpv4,
 }
 
-/// One interface of a container of this node, with its identity.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct LocalContainer {
-    pub attached: AttachedContainer,
-    pub identity: Result<LabelledContainer, Unidentified>,
-    /// Whether its runtime is expected to report it in a moment.
-    pub is_pending: bool,
-}
-
-impl LocalContainer {
-    pub(super) fn new(attached: AttachedContainer) -> Self {
-        Self { identity: identify(&attached), attached, is_pending: false }
-    }
-
-    /// Returns the container's name, even if it has no identity.
-    pub fn name(&self) -> String {
-        name(&self.attached)
-    }
-
-    /// Returns the container's entry in this node's listing. Without an identity, it has only the networks.
-    pub(super) fn listed(&self) -> Option<LabelledContainer> {
-        if let Ok(identity) = &self.identity {
-            return Some(identity.clone());
-        }
-        let address = ipv4(self.attached.port.address)?;
-        Some(LabelledContainer::unlabelled(address, network_labels(&self.attached.networks)))
-    }
-
-    /// Returns whether its networks are unknown, or the name of one.
-    pub fn lacks_networks(&self) -> bool {
-        self.attached.networks.iter().any(Network::is_unnamed)
-    }
-
-    pub(super) fn must_ask_for_networks(&self) -> bool {
-        self.lacks_networks() || self.attached.has_assumed_networks
-    }
-
-    /// Returns the namespace of the project that has built the image, if the container itself names no
-    /// namespace.
-    pub fn ignored_project(&self) -> Option<String> {
-        let labels = &self.attached.description.as_ref()?.labels;
-        if named_namespace(labels).is_some() {
-            return None;
-        }
-        project_namespace(labels).filter(|project| project != DEFAULT_NAMESPACE)
-    }
-
-    /// Returns whether this is an allocation of Nomad whose namespace was not passed. Its ID is a UUID. Nomad
-    /// names the network namespace by that ID, or lets Docker create it.
-    pub fn lacks_nomad_namespace(&self) -> bool {
-        let AttachedContainer { key, port, description, .. } = &self.attached;
-        let has_uuid = key.container.split('-').map(str::len).eq(UUID_GROUPS);
-        let has_nomad_netns = port.netns.ends_with(&key.container) || port.netns.contains("/docker/netns/");
-        let has_namespace = port.pod.is_some()
-            || description.as_ref().is_some_and(|description| named_namespace(&description.labels).is_some());
-        has_uuid && has_nomad_netns && !has_namespace
-    }
-}
-
-fn identify(container: &AttachedContainer) -> Result<LabelledContainer, Unidentified> {
+pub(crate) fn identify(container: &AttachedContainer) -> Result<Identity, Unidentified> {
     let mut labels = match &container.description {
         Some(description) => without_namespace_of_image(description)?,
-        None if container.runtime() == Runtime::Other && container.is_recovered() => {
+        None if container.runtime == Runtime::Other && container.is_recovered() => {
             return Err(Unidentified::Lost);
         }
         // Only Docker and podman report labels later.
-        None if container.runtime() == Runtime::Other => ContainerLabels::new(),
+        None if container.runtime == Runtime::Other => ContainerLabels::new(),
         None => return Err(Unidentified::Unreported),
     };
-    let address = ipv4(container.port.address).ok_or(Unidentified::NoIpv4)?;
+    if !container.port.address.is_ipv4() {
+        return Err(Unidentified::NoIpv4);
+    }
 
     if let Some((namespace, _)) = pod(container) {
         labels.entry(NAMESPACE_LABEL.to_owned()).or_insert_with(|| namespace.to_owned());
@@ -129,12 +72,21 @@ fn identify(container: &AttachedContainer) -> Result<LabelledContainer, Unidenti
     if is_only_built_by_compose(&labels) {
         labels.retain(|key, _| !key.starts_with(COMPOSE_PREFIX));
     }
+    Ok(Identity { namespace, name: name(container), labels: selectable(labels)? })
+}
+
+/// Returns the labels that selectors see.
+pub(crate) fn selectable(mut labels: ContainerLabels) -> Result<ContainerLabels, Unidentified> {
     labels.retain(|key, value| is_selectable(key, value));
-    labels.extend(network_labels(&container.networks));
-    if !are_valid_labels(&labels) {
+    if labels.len() > MAX_LABELS || json_len(&labels) > MAX_LABEL_BYTES {
         return Err(Unidentified::TooManyLabels);
     }
-    Ok(LabelledContainer { address, namespace, name: name(container), labels })
+    Ok(labels)
+}
+
+/// Returns how many bytes a value takes in a listing.
+pub(crate) fn json_len(value: &impl serde::Serialize) -> usize {
+    serde_json::to_vec(value).map_or(0, |json| json.len())
 }
 
 /// Returns a container's labels, without those by which its image would choose a namespace or a project. An image
@@ -143,7 +95,7 @@ fn identify(container: &AttachedContainer) -> Result<LabelledContainer, Unidenti
 /// # Errors
 /// Returns an error if only such a label names a namespace. The operator may have set it on the container too,
 /// which no runtime shows, so the container must not get the policies of the default namespace either.
-pub(super) fn without_namespace_of_image(
+pub fn without_namespace_of_image(
     description: &ContainerDescription,
 ) -> Result<ContainerLabels, Unidentified> {
     let ContainerDescription { labels, of_image, has_unknown_image, .. } = description;
@@ -166,7 +118,7 @@ pub(super) fn without_namespace_of_image(
 }
 
 /// Returns whether [`without_namespace_of_image`] must know if an image has this label.
-pub(super) fn concerns_namespace(key: &str) -> bool {
+pub fn concerns_namespace(key: &str) -> bool {
     is_of_compose(key) || [NAMESPACE_LABEL, NOMAD_NAMESPACE].contains(&key)
 }
 
@@ -176,14 +128,14 @@ fn is_of_compose(key: &str) -> bool {
 
 /// Returns the namespace and the name that a runtime has passed as those of a pod.
 fn pod(container: &AttachedContainer) -> Option<(&str, &str)> {
-    if container.runtime() != Runtime::Other {
+    if container.runtime != Runtime::Other {
         return None;
     }
     container.port.pod.as_deref()?.split_once('/')
 }
 
 /// Returns the container's name, or else the beginning of its ID.
-fn name(container: &AttachedContainer) -> String {
+pub(crate) fn name(container: &AttachedContainer) -> String {
     let described = container.description.as_ref().and_then(|description| description.name.as_deref());
     let (text, max_len) = match pod(container).map(|(_, name)| name).or(described) {
         Some(name) if !name.is_empty() => (name, MAX_NAME_LEN),
@@ -193,7 +145,7 @@ fn name(container: &AttachedContainer) -> String {
 }
 
 /// Returns the namespace that a container's labels name, if any.
-pub(super) fn named_namespace(labels: &ContainerLabels) -> Option<String> {
+pub fn named_namespace(labels: &ContainerLabels) -> Option<String> {
     if let Some(namespace) = labels.get(NAMESPACE_LABEL) {
         Some(namespace.clone())
     } else if let Some(namespace) = labels.get(NOMAD_NAMESPACE) {
@@ -207,17 +159,15 @@ pub(super) fn named_namespace(labels: &ContainerLabels) -> Option<String> {
 }
 
 /// Returns the namespace for a project of Compose. A project may have underscores, and a namespace may not.
-fn project_namespace(labels: &ContainerLabels) -> Option<String> {
+pub(crate) fn project_namespace(labels: &ContainerLabels) -> Option<String> {
     Some(labels.get(COMPOSE_PROJECT)?.replace('_', "-"))
 }
 
 /// Returns a warning if two projects of Compose are one namespace, because their names differ only in `_` and
 /// `-`.
-pub(super) fn merged_projects_warning<'a>(
-    containers: impl Iterator<Item = &'a LabelledContainer>,
-) -> Option<String> {
+pub fn merged_projects_warning<'a>(containers: impl Iterator<Item = &'a Identity>) -> Option<String> {
     let mut first_projects = BTreeMap::new();
-    for LabelledContainer { namespace, labels, .. } in containers {
+    for Identity { namespace, labels, .. } in containers {
         let Some(project) = labels.get(COMPOSE_PROJECT) else { continue };
         if project_namespace(labels).as_ref() != Some(namespace) {
             continue;
@@ -252,15 +202,14 @@ fn is_selectable(key: &str, value: &str) -> bool {
 }
 
 /// Returns the pod that stands for a container in policies and flows. It has no address and no node.
-pub fn to_pod(container: &LabelledContainer) -> Pod {
+pub fn to_pod(container: &Identity, networks: &[Network]) -> Pod {
     let workload = container.workload_name();
     let kind = container.workload_kind();
+    let networks = network_labels(networks);
+    let labels = container.labels.iter().filter(|(key, _)| !is_network_label(key)).chain(&networks);
     // An image must not choose the name by which policies select its container.
-    let labels = container
-        .labels
-        .iter()
-        // All addresses of a container are one workload, whichever network each is from.
-        .map(|(key, value)| (key.as_str(), if is_network_label(key) { MEMBER } else { value.as_str() }))
+    let labels = labels
+        .map(|(key, value)| (key.as_str(), value.as_str()))
         .filter(|(key, _)| *key != CONTAINER_NAME_LABEL);
     // A container that belongs to no service is its own workload, and policies select it by its name.
     let name_label = if container.is_own_workload() {
@@ -276,3 +225,6 @@ pub fn to_pod(container: &LabelledContainer) -> Pod {
         ..Pod::default()
     }
 }
+
+#[cfg(test)]
+mod tests;
