@@ -48,8 +48,13 @@ pub enum EndpointInterface {
     },
     /// That of an earlier endpoint of the container.
     Shared {
-        /// Whether the network of that endpoint is internal.
-        is_of_internal_network: bool,
+        /// The network of that endpoint.
+        network: Network,
+        /// Whether Docker has moved the interface into the container. Before version 28, a start does that only after
+        /// all endpoints have joined.
+        is_in_container: bool,
+        /// Whether it has an IPv6 address.
+        has_ipv6: bool,
     },
 }
 
@@ -215,8 +220,12 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
             return Ok(EndpointInterface::Own { name, has_ipv6 });
         };
         self.start_translation(key, id, port).await?;
+        let is_internal = shared.joined().is_some_and(|joined| joined.is_internal);
+        let network = shared.member_of.clone().unwrap_or_else(|| Network::unnamed("", is_internal));
         Ok(EndpointInterface::Shared {
-            is_of_internal_network: shared.joined().is_some_and(|joined| joined.is_internal),
+            network,
+            is_in_container: self.is_in_container(&shared.key).await?,
+            has_ipv6,
         })
     }
 

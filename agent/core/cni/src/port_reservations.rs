@@ -35,6 +35,8 @@ pub struct PortBinding {
 pub(crate) enum ReserveError {
     #[error("cannot publish {port}: it is already allocated to {holder}")]
     Taken { port: String, holder: String },
+    #[error("cannot publish {port}: it is already allocated to another program of the node")]
+    InUse { port: String },
     #[error("cannot publish {port}: {error}")]
     Socket { port: String, error: io::Error },
     #[error("cannot publish port {container_port}: {ports} of the node are all in use")]
@@ -136,7 +138,7 @@ impl Reservation {
         };
         for port in candidates {
             match self.reserve(at(port), addresses, mapped) {
-                Err(ReserveError::Taken { .. }) => {}
+                Err(ReserveError::Taken { .. } | ReserveError::InUse { .. }) => {}
                 other => return other,
             }
         }
@@ -165,7 +167,7 @@ impl Reservation {
             let (socket, local) = sockets::bind(mapping.protocol, wanted).map_err(|error| {
                 let port = mapping.to_string();
                 if error.kind() == ErrorKind::AddrInUse {
-                    ReserveError::Taken { port, holder: "another program of the node".to_owned() }
+                    ReserveError::InUse { port }
                 } else {
                     ReserveError::Socket { port, error }
                 }

@@ -15,6 +15,7 @@ mod faulty_disk;
 mod gvisor;
 mod host_ports;
 mod lost_del;
+mod network_order;
 mod networks;
 mod podman;
 mod policy_dir;

@@ -4,8 +4,7 @@
 
 use std::net::IpAddr;
 
-use weave_ipam::Allocation;
-use weave_proto::local::cni::{CniError, mac_to_text};
+use weave_proto::local::cni::{AttachmentKey, CniError, mac_to_text};
 
 use super::failed;
 use crate::attachments::{Attachment, AttachmentKind, Endpoint};
@@ -27,8 +26,8 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     ) -> Result<IpAddr, CniError> {
         let key = key_of(mac);
         let _lock = self.locks.lock(&key).await;
-        if let Some(earlier) = self.addresses.lookup(key.clone()).await? {
-            if self.is_in_container(earlier).await? {
+        if self.addresses.lookup(key.clone()).await?.is_some() {
+            if self.is_in_container(&key).await? {
                 let mac = mac_to_text(mac);
                 return Err(failed(format!("another container of this node has the MAC address {mac}")));
             }
@@ -50,9 +49,9 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         }
     }
 
-    /// Returns whether Docker has moved the interface of an allocation into a container.
-    async fn is_in_container(&self, allocation: Allocation) -> Result<bool, CniError> {
-        let Some(port) = allocation.port else { return Ok(false) };
+    /// Returns whether Docker has moved the interface of an endpoint into a container.
+    pub(super) async fn is_in_container(&self, key: &AttachmentKey) -> Result<bool, CniError> {
+        let Some(port) = self.stored_port(key).await? else { return Ok(false) };
         let device = self.with_netlink(move |host| find_device(host, &port.host_interface)).await?;
         Ok(device.is_some_and(|device| device.peer_netns.is_some()))
     }

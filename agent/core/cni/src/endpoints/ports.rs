@@ -15,6 +15,8 @@ use crate::{AddressAllocator, Cni, PortManager};
 
 /// The time between two attempts to reserve the ports of running containers.
 const RESERVE_INTERVAL: Duration = Duration::from_secs(1);
+/// The time between two checks whether Docker has given a container its interface.
+const START_INTERVAL: Duration = Duration::from_millis(10);
 
 impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// Publishes the ports of an endpoint's container, unless it has published ports already. They work when the method
@@ -23,12 +25,71 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
     /// # Errors
     /// Returns an error if a port is taken, or the kernel refuses the rules.
     pub async fn publish_ports(&self, id: &str, bindings: Vec<PortBinding>) -> Result<(), CniError> {
+        self.publish(id, bindings).await?.map_err(failed)
+    }
+
+    /// Checks that [`Self::publish_ports_after_start`] can succeed. A port that another program has is no error, because
+    /// Docker may have published it for a bridge of the same container.
+    ///
+    /// # Errors
+    /// Returns an error if a port is invalid, or another container of weave has it.
+    pub async fn check_ports(&self, id: &str, bindings: Vec<PortBinding>) -> Result<(), CniError> {
+        match self.publish(id, bindings).await? {
+            Ok(()) => self.unpublish_ports(id).await,
+            Err(ReserveError::InUse { .. }) => Ok(()),
+            Err(error) => Err(failed(error)),
+        }
+    }
+
+    /// Publishes the ports of an endpoint that shares an interface, once its container has all its networks. Does nothing if
+    /// Docker has published them for another one. The status shows a failure, until a retry succeeds or the endpoint ends.
+    pub async fn publish_ports_after_start(&self, id: &str, bindings: Vec<PortBinding>) {
+        let mut has_failed = false;
+        while let Ok(Some(interface)) = self.shared_interface_of(id).await {
+            if self.is_in_container(&interface.key).await.is_ok_and(|has_started| !has_started) {
+                sleep(START_INTERVAL).await;
+                continue;
+            }
+            let error = match self.publish(id, bindings.clone()).await {
+                Ok(Ok(())) => break,
+                Ok(Err(ReserveError::InUse { .. })) if self.has_other_network(&interface.key).await => break,
+                Ok(Err(error)) => failed(error),
+                Err(error) => error,
+            };
+            let warning = format!("{} runs without its published ports: {error}", holder_name(&interface));
+            self.notes.set(ProblemKind::UnpublishedPorts, Some(warning));
+            has_failed = true;
+            sleep(RESERVE_INTERVAL).await;
+        }
+        if has_failed {
+            self.notes.set(ProblemKind::UnpublishedPorts, None);
+        }
+    }
+
+    /// Returns the endpoint whose interface another one uses. `None` if either has ended.
+    async fn shared_interface_of(&self, id: &str) -> Result<Option<Attachment>, CniError> {
+        let all = self.try_list_attachments().await?;
+        let own = all.iter().find(|file| file.joined().is_some_and(|joined| joined.id == id));
+        Ok(own.and_then(|own| own.shared_interface(&all)).cloned())
+    }
+
+    async fn has_other_network(&self, key: &AttachmentKey) -> bool {
+        let Ok(Some(port)) = self.stored_port(key).await else { return false };
+        let found = self.other_interfaces([port.host_interface].into()).await;
+        found.is_ok_and(|found| found.values().any(|others| !others.is_empty()))
+    }
+
+    async fn publish(
+        &self,
+        id: &str,
+        bindings: Vec<PortBinding>,
+    ) -> Result<Result<(), ReserveError>, CniError> {
         if self.try_publish(id, bindings.clone()).await?.is_ok() {
-            return Ok(());
+            return Ok(Ok(()));
         }
         // A container that has ended while the agent was down may still have the port.
         self.free_ended_containers(self.stored_pods(is_endpoint).await?).await?;
-        self.try_publish(id, bindings).await?.map_err(failed)
+        self.try_publish(id, bindings).await
     }
 
     /// The inner error says that a port is not available. Nothing has changed then.

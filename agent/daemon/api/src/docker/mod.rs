@@ -14,6 +14,7 @@
 
 mod bindings;
 mod call;
+mod gateway;
 mod network;
 mod request;
 mod requester;
@@ -35,13 +36,15 @@ use weave_cni_server::endpoints::EndpointInterface;
 use weave_cni_server::{AddressAllocator, Cni, PortManager};
 use weave_containers::Images;
 use weave_containers::docker::{DockerNetworks, NetworkOptions, describe_leaving};
+use weave_os::task::{self, Task};
 use weave_proto::Cidr;
 use weave_settings::DOCKER_SOCKET;
 
 use self::call::{Call, IpamCall, NetworkCall};
+use self::gateway::{Exit, JoinedNetwork, Role};
 use self::network::{IPV6_POOL, NAME, check_network, ipv6_twin, pool, routes};
 use self::request::Request;
-use self::response::{EndpointInfo, InterfaceName, Joined, Response};
+use self::response::{EndpointInfo, InterfaceName, Joined, Response, StaticRoute};
 
 /// Limits a request. Docker lists each published port with about 110 bytes, so this suffices for all ports of TCP and UDP.
 const MAX_REQUEST_BYTES: usize = 16 << 20;
@@ -64,6 +67,8 @@ pub struct DockerPlugin<A, P> {
     requester: requester::RequesterSearch,
     /// The endpoints that have joined since the agent started.
     joined_endpoints: Mutex<BTreeSet<String>>,
+    /// See [`Role::HiddenGateway`].
+    late_publications: Mutex<Vec<Task>>,
 }
 
 impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
@@ -87,6 +92,7 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
             docker_api,
             requester: Default::default(),
             joined_endpoints: Mutex::default(),
+            late_publications: Mutex::default(),
         });
         let router = axum::Router::new()
             .fallback(Self::respond)
@@ -192,32 +198,57 @@ impl<A: AddressAllocator, P: PortManager> DockerPlugin<A, P> {
         let interface = self.cni.join_endpoint(id, request.sandbox_key(), network.is_internal).await?;
         self.joined_endpoints.lock().await.insert(id.to_owned());
         self.join_events.notify_one();
-        let (interface, has_ipv6) = match interface {
-            EndpointInterface::Own { name, has_ipv6 } => (name, has_ipv6),
-            EndpointInterface::Shared { is_of_internal_network } => {
-                // Docker asks only the endpoint with the gateway to publish ports, and an internal one publishes none.
-                // This one cannot have the gateway, because Docker 26 would add the route before the interface.
-                if is_of_internal_network {
-                    self.publish(request).await?;
-                }
-                return Ok(Response::JoinedWithoutInterface { disable_gateway_service: true });
-            }
-        };
-
+        let (EndpointInterface::Own { has_ipv6, .. } | EndpointInterface::Shared { has_ipv6, .. }) =
+            interface;
         let ipv6_gateway =
             if has_ipv6 && bridge.ipv6.is_some() { Some(ipv6_twin(&bridge, gateway)?) } else { None };
-        let mut joined = Joined {
-            gateway: None,
-            gateway_ipv6: None,
-            interface_name: InterfaceName { dst_prefix: "eth", src_name: interface },
-            static_routes: routes(&bridge, gateway, ipv6_gateway),
+        let exit = |network: &NetworkOptions| match network {
+            NetworkOptions { is_internal: true, .. } => Exit::None,
+            NetworkOptions { leaves_ports_to_docker: true, .. } if !bindings.is_empty() => Exit::DockerBridge,
+            NetworkOptions { .. } => Exit::Gateway,
         };
-        // Without a gateway, Docker also connects the container to `docker_gwbridge`, and publishes the ports there.
-        if bindings.is_empty() || network.is_internal || !network.leaves_ports_to_docker {
-            joined.gateway = Some(gateway);
-            joined.gateway_ipv6 = ipv6_gateway;
+
+        match interface {
+            EndpointInterface::Own { name, .. } => {
+                // Without a gateway, Docker also connects the container to `docker_gwbridge`.
+                let has_gateway = exit(&network) != Exit::DockerBridge;
+                Ok(Response::Joined(Joined {
+                    gateway: has_gateway.then_some(gateway),
+                    gateway_ipv6: ipv6_gateway.filter(|_| has_gateway),
+                    interface_name: InterfaceName { dst_prefix: "eth", src_name: name },
+                    static_routes: routes(&bridge, gateway, ipv6_gateway),
+                }))
+            }
+            EndpointInterface::Shared { network: first, is_in_container, .. } => {
+                let own =
+                    JoinedNetwork { name: network.name.as_deref().unwrap_or_default(), exit: exit(&network) };
+                let first =
+                    JoinedNetwork { name: &first.name, exit: exit(&self.networks.options_of(&first).await) };
+                let role = gateway::role(own, first, is_in_container)?;
+                if matches!(role, Role::HiddenGateway | Role::DefaultRoute) && !bindings.is_empty() {
+                    self.cni.check_ports(id, bindings.clone()).await?;
+                    let (cni, id) = (Arc::clone(&self.cni), id.to_owned());
+                    let publish = async move { cni.publish_ports_after_start(&id, bindings).await };
+                    let mut tasks = self.late_publications.lock().await;
+                    tasks.retain(|task| !task.is_finished());
+                    tasks.push(task::spawn("publishing ports", publish));
+                }
+                let static_routes = match role {
+                    Role::HiddenGateway => vec![StaticRoute::connected("0.0.0.0/0".to_owned())],
+                    Role::DefaultRoute => {
+                        let ipv6 = ipv6_gateway.map(|gateway| StaticRoute::via("::/0".to_owned(), gateway));
+                        [StaticRoute::via("0.0.0.0/0".to_owned(), gateway)].into_iter().chain(ipv6).collect()
+                    }
+                    Role::Nothing | Role::Gateway | Role::DockerBridge => Vec::new(),
+                };
+                Ok(Response::JoinedWithoutInterface {
+                    gateway: (role == Role::Gateway).then_some(gateway),
+                    gateway_ipv6: ipv6_gateway.filter(|_| role == Role::Gateway),
+                    static_routes,
+                    disable_gateway_service: matches!(role, Role::Nothing | Role::HiddenGateway),
+                })
+            }
         }
-        Ok(Response::Joined(joined))
     }
 
     /// Publishes the ports of a request, unless its network is internal.

@@ -49,6 +49,11 @@ pub(super) enum Response {
     Joined(Joined),
     /// The response to `Join` for an endpoint without an interface of its own.
     JoinedWithoutInterface {
+        #[serde(skip_serializing_if = "Option::is_none")]
+        gateway: Option<IpAddr>,
+        #[serde(rename = "GatewayIPv6", skip_serializing_if = "Option::is_none")]
+        gateway_ipv6: Option<IpAddr>,
+        static_routes: Vec<StaticRoute>,
         /// Keeps Docker from connecting the container to `docker_gwbridge` for the sake of this endpoint.
         disable_gateway_service: bool,
     },

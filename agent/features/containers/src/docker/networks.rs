@@ -55,6 +55,18 @@ impl DockerNetworks {
         self.options.lock().await.get(id).cloned().unwrap_or_default()
     }
 
+    /// Returns the options of a network from [`Self::identify`].
+    pub async fn options_of(&self, network: &Network) -> NetworkOptions {
+        let all = self.options.lock().await;
+        let mut named = all.values().filter(|options| options.name.as_ref() == Some(&network.name));
+        let leaves_ports_to_docker = named.any(|options| options.leaves_ports_to_docker);
+        NetworkOptions {
+            name: Some(network.name.clone()),
+            is_internal: network.is_internal,
+            leaves_ports_to_docker,
+        }
+    }
+
     /// Returns a network as the nodes identify it. `engine` is the socket of Docker's API. The network is unnamed if
     /// Docker has never reported it, and does not respond now.
     pub async fn identify(&self, id: &str, engine: Option<&Path>) -> Network {
