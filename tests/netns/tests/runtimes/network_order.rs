@@ -23,19 +23,23 @@ fn check_orders(lab: &Lab, start: fn(&Lab, &Host) -> Result<Docker>) -> Result<(
     docker.run("docker network create proxy")?;
 
     let published = SocketAddr::from((host.address(), 8080));
-    let check = |networks: &str, is_of_docker: bool| {
+    let check = |networks: &str, is_of_docker: Option<bool>| {
         let _server = Server::start(&docker.ns("api")?, "api", PORT)?;
         eventually(&format!("the port of {networks} answers"), || ask_tcp(lab.underlay(), published))?;
         let listed = docker.run("docker port api")?;
-        ensure!(listed.contains("8080") == is_of_docker, "{networks}: {listed:?}");
+        ensure!(
+            is_of_docker.is_none_or(|expected| listed.contains("8080") == expected),
+            "{networks}: {listed:?}"
+        );
         Ok(())
     };
     for (networks, is_of_docker) in [
-        ("back web", false),
-        ("web back", false),
-        ("back web proxy", true),
-        ("tests web", false),
-        ("back tests", true),
+        ("back web", Some(false)),
+        ("web back", Some(false)),
+        ("back web proxy", Some(true)),
+        ("tests web", Some(false)),
+        // The manual says that chance decides here.
+        ("back tests", None),
     ] {
         let options = String::from_iter(networks.split(' ').map(|network| format!(" --network {network}")));
         docker.run(&format!(

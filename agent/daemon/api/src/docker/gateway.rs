@@ -60,10 +60,12 @@ pub(super) fn role(own: JoinedNetwork<'_>, first: JoinedNetwork<'_>, is_in_conta
     }
     Ok(match (own.exit, first.exit) {
         (Exit::None, _) => Role::Nothing,
+        // Docker prefers even an internal network's gateway to `docker_gwbridge`, and would then publish nothing.
+        (_, Exit::None) if is_in_container => Role::Gateway,
+        (_, Exit::None) => Role::HiddenGateway,
         (Exit::DockerBridge, _) => Role::DockerBridge,
-        (Exit::Gateway, Exit::None) if !is_in_container => Role::HiddenGateway,
         (Exit::Gateway, Exit::DockerBridge) if !is_in_container => Role::DefaultRoute,
-        (Exit::Gateway, Exit::None | Exit::DockerBridge) => Role::Gateway,
+        (Exit::Gateway, Exit::DockerBridge) => Role::Gateway,
         // A bridge whose name lies between the two must not get the default route.
         (Exit::Gateway, Exit::Gateway) if is_in_container && own.name < first.name => Role::Gateway,
         (Exit::Gateway, Exit::Gateway) => Role::Nothing,
@@ -92,6 +94,10 @@ mod tests {
         for (one, other) in exits.into_iter().flat_map(|one| exits.map(|other| (one, other))) {
             let (a, b) = (JoinedNetwork { name: "a", exit: one }, JoinedNetwork { name: "b", exit: other });
             assert!(publisher(a, b, true).is_some());
+            if [one, other].contains(&Exit::None) && [one, other].contains(&Exit::DockerBridge) {
+                assert_ne!(publisher(a, b, false), Some(Exit::None));
+                continue;
+            }
             for is_in_container in [true, false] {
                 assert_eq!(publisher(a, b, is_in_container), publisher(b, a, is_in_container), "{a:?} {b:?}");
             }
