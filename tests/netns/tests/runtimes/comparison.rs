@@ -12,6 +12,7 @@ use std::sync::Arc;
 use anyhow::{Result, ensure};
 use weave_netns::command::{self, ChildGuard};
 use weave_netns::lab::OUTSIDE;
+use weave_netns::program::Version;
 use weave_netns::{Docker, Host, Lab, eventually};
 
 /// The answer if a name is unknown, or its server is out of reach.
@@ -35,6 +36,11 @@ struct Scene {
 
 impl Scene {
     fn new(lab: &Lab) -> Result<Self> {
+        Self::with_member(lab, Version::Today)
+    }
+
+    /// The second node runs this version.
+    fn with_member(lab: &Lab, version: Version) -> Result<Self> {
         let start = |line: &str| lab.underlay().start(command::line(line)).map(ChildGuard);
         let resolver = start(&format!(
             "env dnsmasq --keep-in-foreground --conf-file=/dev/null --pid-file= --no-resolv --no-hosts --bind-interfaces \
@@ -49,6 +55,7 @@ impl Scene {
         };
         let hosts = [lab.host("a")?, lab.host("b")?];
         let [admin, member] = &hosts;
+        member.install(version, version)?;
         admin.found_locked(&flags(admin).each_ref().map(String::as_str))?;
         member.join(&admin.invite(&[])?, &flags(member).each_ref().map(String::as_str))?;
         hosts.iter().try_for_each(|host| host.setup_cni().map(drop))?;

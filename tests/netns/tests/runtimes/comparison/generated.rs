@@ -15,6 +15,7 @@ use std::thread;
 use anyhow::{Context as _, Result, anyhow};
 use weave_netns::lab::OUTSIDE;
 use weave_netns::probe::{PORT, Server};
+use weave_netns::program::Version;
 use weave_netns::{Lab, eventually, run_in_lab};
 
 use self::application::{Application, FEATURES};
@@ -49,9 +50,9 @@ fn compare(lab: &Lab, kind: EngineKind, engines: &[Engine], application: &Applic
 }
 
 /// All seeds use the same nodes, so later containers get the addresses and ports of earlier ones.
-fn compare_seeds(kind: EngineKind, seeds: RangeInclusive<u64>) {
+fn compare_seeds(kind: EngineKind, seeds: RangeInclusive<u64>, second_node: Version) {
     run_in_lab(|lab| {
-        let scene = Scene::new(lab)?;
+        let scene = Scene::with_member(lab, second_node)?;
         let [admin, member] = scene.hosts.each_ref().map(Arc::clone);
         let hosts = [(admin, Some(0)), (member, Some(1)), (lab.host("single")?, None)];
         let engines: Vec<_> = hosts
@@ -79,35 +80,53 @@ fn seeds_of_the_short_stage_have_all_features() {
 #[test]
 #[ignore = "needs Docker: make test-system"]
 fn projects_of_docker_26_behave_as_on_one_host() {
-    compare_seeds(EngineKind::Docker26, SHORT_SEEDS);
+    compare_seeds(EngineKind::Docker26, SHORT_SEEDS, Version::Today);
 }
 
 #[test]
 #[ignore = "needs Docker: make test-system"]
 fn projects_of_docker_28_behave_as_on_one_host() {
-    compare_seeds(EngineKind::Docker28, SHORT_SEEDS);
+    compare_seeds(EngineKind::Docker28, SHORT_SEEDS, Version::Today);
 }
 
 #[test]
 #[ignore = "needs podman: make test-system"]
 fn projects_of_podman_behave_as_on_one_host() {
-    compare_seeds(EngineKind::Podman, SHORT_SEEDS);
+    compare_seeds(EngineKind::Podman, SHORT_SEEDS, Version::Today);
 }
 
 #[test]
 #[ignore = "needs Docker: make test-system STAGE=long"]
 fn long_projects_of_docker_26_behave_as_on_one_host() {
-    compare_seeds(EngineKind::Docker26, LONG_SEEDS);
+    compare_seeds(EngineKind::Docker26, LONG_SEEDS, Version::Today);
 }
 
 #[test]
 #[ignore = "needs Docker: make test-system STAGE=long"]
 fn long_projects_of_docker_28_behave_as_on_one_host() {
-    compare_seeds(EngineKind::Docker28, LONG_SEEDS);
+    compare_seeds(EngineKind::Docker28, LONG_SEEDS, Version::Today);
 }
 
 #[test]
 #[ignore = "needs podman: make test-system STAGE=long"]
 fn long_projects_of_podman_behave_as_on_one_host() {
-    compare_seeds(EngineKind::Podman, LONG_SEEDS);
+    compare_seeds(EngineKind::Podman, LONG_SEEDS, Version::Today);
+}
+
+#[test]
+#[ignore = "needs Docker and the last release: make test-system STAGE=long"]
+fn long_projects_of_docker_26_span_a_node_of_the_last_release() {
+    compare_seeds(EngineKind::Docker26, SHORT_SEEDS, Version::Released);
+}
+
+#[test]
+#[ignore = "needs Docker and the last release: make test-system STAGE=long"]
+fn long_projects_of_docker_28_span_a_node_of_the_last_release() {
+    compare_seeds(EngineKind::Docker28, SHORT_SEEDS, Version::Released);
+}
+
+#[test]
+#[ignore = "needs podman and the last release: make test-system STAGE=long"]
+fn long_projects_of_podman_span_a_node_of_the_last_release() {
+    compare_seeds(EngineKind::Podman, SHORT_SEEDS, Version::Released);
 }
