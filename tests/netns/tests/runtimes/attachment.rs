@@ -220,7 +220,10 @@ fn pod_with_several_networks_replies_through_the_requested_one() {
         };
         let attach = |interface: &'static str| -> Result<(&str, Value, Ipv4Addr)> {
             let mut conf = cni::weave_conf("1.1.0", &hosts[0]);
-            conf["name"] = json!(interface);
+            // On a host, only a further interface may have a configuration of another name.
+            if interface != "net1" {
+                conf["name"] = json!(interface);
+            }
             let result = call("ADD", interface, &conf)?;
             let address = cni::first_address(&result)?;
             conf["prevResult"] = result;
