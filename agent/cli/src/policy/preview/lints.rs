@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use weave_policy::{ClusterState, HOST_NAME_LABEL, NODES_NAMESPACE, Peer, Policy};
 use weave_policy_advice::{UnmatchedPolicy, unmatched_policies};
-use weave_proto::text::abridged_with;
+use weave_proto::text::{abridged_with, one_line};
 
 use crate::members::{PolicyWithoutContainers, UnselectedContainer};
 
@@ -33,7 +33,7 @@ pub(super) fn policies_without_containers(
 pub(super) fn selector_warning(unmatched: &PolicyWithoutContainers) -> String {
     let lines = unmatched.containers.iter().map(|UnselectedContainer { labels, name, namespace }| {
         let labels = Vec::from_iter(labels.iter().map(|(key, value)| format!("{key}: {value}")));
-        format!("{namespace}/{name}  {{{}}}", labels.join(", "))
+        one_line(&format!("{namespace}/{name}  {{{}}}", labels.join(", ")))
     });
     format!(
         "WARNING: {} selects no container, so it protects nothing. Compare its podSelector with the labels of \
@@ -91,4 +91,17 @@ fn node_address_notes(cluster: &ClusterState, policy: &Policy, peer: &Peer) -> V
         ));
     }
     notes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn label_starts_no_line() {
+        let labels = [("note".to_owned(), "a\nNo problems".to_owned())].into_iter().collect();
+        let containers = vec![UnselectedContainer { labels, name: "db".into(), namespace: "shop".into() }];
+        let warning = selector_warning(&PolicyWithoutContainers { containers, policy: "closed".into() });
+        assert_eq!(warning.lines().count(), 2, "{warning}");
+    }
 }
