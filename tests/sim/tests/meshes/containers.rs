@@ -116,3 +116,19 @@ fn old_listings_are_filled_only_by_agents_that_have_seen_an_older_one() {
     assert_eq!(restart(0, true), 0);
     assert_eq!(restart(1, false), 5);
 }
+
+#[test]
+fn old_listing_never_replaces_the_records_of_a_neighbour() {
+    let mut world = line(&[true, true, false]);
+    // The old listings have no room for this field.
+    let record = ContainerRecord { cni_network: Some("weave".to_owned()), ..ContainerRecord::default() };
+    let lasting = ListedItem::from(Item::Container(record.into()));
+    for serial in 2..100 {
+        let mut next = listing(serial, 0..serial as u32);
+        next.items.push(lasting.clone());
+        next.items.sort();
+        world.set_containers(0, next);
+        wait(&mut world, if serial == 2 { 1010 } else { [3, 11, 41][serial as usize % 3] });
+        assert!(known(&world, 1, 0).is_some_and(|items| items.contains(&lasting)), "{serial}");
+    }
+}

@@ -63,6 +63,10 @@ impl Directories {
     }
 
     pub(super) fn sync(&mut self, mesh: &mut Mesh<'_>, now: Instant) {
+        // Peers use the newer of the two, and the old listing has no room for many labels. So it must not leave first.
+        if self.labels.own_due().is_some_and(|due| due <= now) {
+            self.containers.make_own_due(now);
+        }
         self.containers.sync(mesh, now);
         self.names.sync(mesh, now);
         self.labels.sync(mesh, now);

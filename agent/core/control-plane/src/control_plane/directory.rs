@@ -125,6 +125,19 @@ impl<C: Replicated> DirectoryState<C> {
         timers.into_iter().flatten().min()
     }
 
+    /// Returns when the own listing will be sent. `None` if it has not changed.
+    pub(super) fn own_due(&self) -> Option<Instant> {
+        self.own_timer.due()
+    }
+
+    /// Lets [`Self::sync`] send a changed own listing at once.
+    pub(super) fn make_own_due(&mut self, now: Instant) {
+        if self.own_due().is_some() {
+            self.own_timer.on_sent(now);
+            self.own_timer.on_new_listing();
+        }
+    }
+
     fn is_used(&self) -> bool {
         !self.wanted.is_empty() || self.versions().next().is_some()
     }
