@@ -29,6 +29,11 @@ fn rival<'a>(table: &'a ContainerTable, own: &Declaration) -> Option<(&'a Declar
 /// Returns why no container may begin to use a declaration. `None` if it contradicts nothing, or is in use already.
 pub(crate) fn refusal(table: &ContainerTable, own: &Declaration) -> Option<String> {
     let (rival, nodes) = rival(table, own).filter(|_| !table.declarations().contains_key(own))?;
+    // A node that is off cannot give way. It still counts if the new container would open its internal network.
+    let would_open = matches!(rival, Declaration::Network { is_internal: Some(true), .. });
+    if !would_open && nodes.iter().all(|node| table.unreachable().contains_key(node)) {
+        return None;
+    }
     let nodes = nicknames(table, nodes);
     Some(match rival {
         Declaration::Network { name, is_internal } => {

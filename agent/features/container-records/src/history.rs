@@ -9,7 +9,7 @@ use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 use weave_proto::PeerName;
-use weave_proto::containers::{ContainerRecord, Declaration};
+use weave_proto::containers::{ContainerRecord, ContainerTable, Declaration, PeerState};
 use weave_proto::hash::fnv1a;
 use weave_proto::local::cni::AttachmentKey;
 
@@ -82,6 +82,12 @@ pub struct History {
     confirmed: BTreeMap<PeerName, HistoryTime>,
     /// The oldest first.
     used: VecDeque<Declaration>,
+    /// Whether containers have joined by a CNI configuration whose name was not stored.
+    has_unnamed_cni_network: bool,
+    /// The peers that had policies. Their saved listings may be lost before the next start.
+    with_policies: BTreeSet<PeerName>,
+    /// The peers whose containers were known while the mesh had separate networks.
+    separated: BTreeSet<PeerName>,
 }
 
 impl History {
@@ -114,7 +120,7 @@ impl History {
 
     /// Notes that a container's rights at an address have become `new`, or with `None` that it has left the address.
     fn note_change(&mut self, address: Ipv4Addr, old: Rights, new: Option<&Rights>) {
-        if new.is_some_and(|new| new.covers(&old, true)) {
+        if self.confirmed.is_empty() || new.is_some_and(|new| new.covers(&old, true)) {
             return;
         }
         self.now.0 += 1;
@@ -193,15 +199,48 @@ impl History {
         });
     }
 
-    pub(crate) fn has_used(&self, declaration: &Declaration) -> bool {
+    /// Returns whether a peer had policies when that was last known.
+    pub fn had_policies(&self, peer: PeerName) -> bool {
+        self.with_policies.contains(&peer)
+    }
+
+    /// Returns whether the table lacks the listing of a peer that may have containers in separate networks.
+    pub fn misses_networks(&self, table: &ContainerTable) -> bool {
+        self.separated.iter().filter_map(|peer| table.peers().get(peer)).any(|peer| peer.version.is_none())
+    }
+
+    /// Notes which rules the other nodes need. Returns whether anything has changed.
+    pub(crate) fn note_peers(&mut self, table: &ContainerTable) -> bool {
+        let select = |is_wanted: &dyn Fn(&PeerName, &PeerState) -> bool| {
+            let wanted = table.peers().iter().filter(|(peer, state)| is_wanted(peer, state));
+            BTreeSet::from_iter(wanted.map(|(&peer, _)| peer))
+        };
+        let is_separating = table.needs_separation();
+        let with_policies = select(&|_, state| state.has_policies);
+        let separated = select(&|peer, state| {
+            if state.version.is_some() { is_separating } else { self.separated.contains(peer) }
+        });
+        let has_changed = with_policies != self.with_policies || separated != self.separated;
+        (self.with_policies, self.separated) = (with_policies, separated);
+        has_changed
+    }
+
+    /// Notes that containers of a CNI runtime are older than this history.
+    pub(crate) const fn note_unnamed_cni_network(&mut self) {
+        self.has_unnamed_cni_network = true;
+    }
+
+    pub(crate) fn may_have_used(&self, declaration: &Declaration) -> bool {
         self.used.contains(declaration)
+            || (self.has_unnamed_cni_network && matches!(declaration, Declaration::CniNetwork(_)))
     }
 
     /// Notes that a container uses a declaration. Returns whether that is new.
     pub(crate) fn note_use(&mut self, declaration: Declaration) -> bool {
-        if self.has_used(&declaration) {
+        if self.used.contains(&declaration) {
             return false;
         }
+        self.has_unnamed_cni_network &= !matches!(declaration, Declaration::CniNetwork(_));
         // A node that has corrected a network must not return to its mistake unnoticed.
         self.used.retain(|old| match (old, &declaration) {
             (Declaration::Network { name: old, .. }, Declaration::Network { name, .. }) => old != name,

@@ -136,6 +136,10 @@ impl Records {
     pub fn start(&mut self, start: Start, inputs: Vec<Input>) {
         self.start = start;
         inputs.into_iter().for_each(|input| self.handle(input));
+        let is_first_run = self.start.history.holders().is_empty();
+        if is_first_run && self.interfaces.values().any(|interface| interface.runtime != Runtime::Docker) {
+            self.start.history.note_unnamed_cni_network();
+        }
         let mut ended = self.start.history.holders().clone();
         ended.retain(|&address, (key, _)| {
             self.interfaces.get(key).is_none_or(|it| it.port.address != address)
@@ -394,6 +398,11 @@ impl Records {
         record
     }
 
+    /// Remembers which rules the other nodes in the table need.
+    pub fn note_peers(&mut self, table: &ContainerTable) {
+        self.update.has_new_history |= self.start.history.note_peers(table);
+    }
+
     /// Returns the number of the present listing.
     pub const fn serial(&self) -> u64 {
         self.serial
@@ -485,7 +494,8 @@ impl Records {
         if !labels.is_empty() && self.detail_bytes + json_len(&labels) > MAX_DETAIL_BYTES {
             return Err(Refusal::Labels(Unidentified::NoRoomForLabels));
         }
-        let mut new = declarations.iter().filter(|declaration| !self.start.history.has_used(declaration));
+        let mut new =
+            declarations.iter().filter(|declaration| !self.start.history.may_have_used(declaration));
         new.find_map(|declaration| declarations::refusal(table, declaration))
             .map(Refusal::Disagreement)
             .map_or(Ok(()), Err)

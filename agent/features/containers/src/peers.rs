@@ -17,10 +17,18 @@ pub(super) struct PeerItems(BTreeMap<PeerName, (PeerContainers, Vec<ListedItem>)
 
 impl PeerItems {
     /// Makes the table equal to what the control plane knows.
-    pub(super) fn update(&mut self, current: BTreeMap<PeerName, PeerContainers>, identities: &Identities) {
+    pub(super) fn update(
+        &mut self,
+        mut current: BTreeMap<PeerName, PeerContainers>,
+        identities: &Identities,
+    ) {
+        let mut records = weave_os::sync::lock(&identities.records);
+        for (&peer, known) in current.iter_mut().filter(|(_, known)| !known.is_labelled) {
+            known.state.has_policies = records.history().had_policies(peer);
+        }
         let separating = current.iter().filter(|(_, peer)| peer.state.separates_networks);
-        weave_os::sync::lock(&identities.records)
-            .handle(Input::Peers(separating.map(|(&peer, _)| peer).collect()));
+        records.handle(Input::Peers(separating.map(|(&peer, _)| peer).collect()));
+        drop(records);
 
         let states = BTreeMap::from_iter(current.iter().map(|(&peer, it)| (peer, it.state.clone())));
         let mut earlier = std::mem::take(&mut self.0);

@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use tokio::sync::{Notify, watch};
@@ -35,6 +36,8 @@ pub struct Identities {
     pub(super) table: watch::Sender<ContainerTable>,
     /// Reports the changes of the table that concern rules, except those of this node's containers.
     pub(super) mesh: watch::Sender<()>,
+    /// See [`History::misses_networks`](weave_container_records::History::misses_networks).
+    pub(super) misses_networks: Arc<AtomicBool>,
     pub(super) remote_changes: ChangeFeed<IpAddr>,
     pub(super) local: watch::Sender<LocalContainers>,
     local_changes: ChangeFeed<(AttachmentKey, IpAddr)>,
@@ -86,6 +89,7 @@ impl Identities {
             reported: Arc::default(),
             table: watch::Sender::new(table),
             mesh: watch::Sender::default(),
+            misses_networks: Arc::default(),
             remote_changes: ChangeFeed::default(),
             local: watch::Sender::default(),
             local_changes: ChangeFeed::default(),
@@ -106,6 +110,11 @@ impl Identities {
     /// Returns a watch of all containers of the mesh.
     pub fn table(&self) -> watch::Receiver<ContainerTable> {
         self.table.subscribe()
+    }
+
+    /// Returns whether the containers in the table, or those of a peer whose listing is lost, have separate networks.
+    pub fn needs_separation(&self, table: &ContainerTable) -> bool {
+        table.needs_separation() || self.misses_networks.load(Ordering::Relaxed)
     }
 
     /// Returns a watch of this node's containers. It is empty while [`ContainerTable::is_starting`] is true.

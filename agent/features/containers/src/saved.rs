@@ -7,7 +7,6 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use anyhow::Result;
 use serde::{Serialize, Serializer};
 use tokio::sync::watch;
 use weave_container_records::Records;
@@ -16,6 +15,7 @@ use weave_event_loop::EventLoopHandle;
 use weave_os::sync::lock;
 use weave_proto::peer::directory::{Content, Listing};
 use weave_state_files::data_dir::DataFile;
+use weave_state_files::saved::Saved;
 
 /// The minimum interval between two writes of the listings. Containers that start together share one.
 const MIN_SAVE_INTERVAL: Duration = Duration::from_secs(1);
@@ -35,26 +35,42 @@ impl Serialize for SharedHistory {
     }
 }
 
-/// Saves the listings that `read` returns whenever they have changed. Runs until the agent stops.
+/// Saves the listings that `read` returns whenever they have changed, and after `shutdown` has become true.
 pub async fn keep_listings<C: Content + Send + Sync + 'static>(
     file: DataFile,
     read: fn(&ControlPlane) -> Vec<Arc<Listing<C>>>,
     event_loop: EventLoopHandle,
     mut changes: watch::Receiver<()>,
-) -> Result<()> {
-    let mut saved = None;
-    loop {
-        changes.mark_unchanged();
-        let shared = event_loop.read(read).await?;
-        if saved.as_ref() == Some(&shared) {
-            changes.changed().await?;
-            continue;
+    mut shutdown: watch::Receiver<bool>,
+) {
+    let listings = watch::Sender::new(Vec::new());
+    let (saved, mut unsaved) = (Saved::new(file, &listings), listings.subscribe());
+    let follow = async {
+        let mut is_first = true;
+        while let Ok(new) = event_loop.read(read).await {
+            if std::mem::take(&mut is_first) || *listings.borrow() != new {
+                listings.send_replace(new);
+            }
+            if changes.changed().await.is_err() {
+                break;
+            }
         }
-
-        let pause = INTERVAL_PER_LISTING * shared.len() as u32;
-        // The file reports a failed write to `notes`. With `saved` cleared, the next round retries.
-        let written = file.write_json_async(&shared).await;
-        saved = if written.is_ok() { Some(shared) } else { None };
-        tokio::time::sleep(pause.clamp(MIN_SAVE_INTERVAL, MAX_SAVE_INTERVAL)).await;
+    };
+    // The file reports its own errors.
+    let save = async {
+        while unsaved.changed().await.is_ok() {
+            if saved.save().await.is_err() {
+                unsaved.mark_changed();
+            }
+            let pause = INTERVAL_PER_LISTING * listings.borrow().len() as u32;
+            tokio::time::sleep(pause.clamp(MIN_SAVE_INTERVAL, MAX_SAVE_INTERVAL)).await;
+        }
+    };
+    tokio::select! {
+        () = follow => {}
+        () = save => {}
+        _ = shutdown.wait_for(|stops| *stops) => {}
     }
+    // A peer that has got a confirmation relies on this node to start with that listing.
+    let _ = tokio::task::spawn_blocking(move || saved.flush()).await;
 }

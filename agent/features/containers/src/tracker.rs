@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
@@ -134,6 +135,7 @@ impl IdentityTracker {
             let (update, listing, timeout) = {
                 let mut records = lock(&self.identities.records);
                 inputs.into_iter().for_each(|input| records.handle(input));
+                self.note_peers(&mut records);
                 let update = records.poll(Instant::now());
                 self.publish_table(&records, &update);
                 let is_new = std::mem::replace(&mut serial, records.serial()) != serial;
@@ -208,6 +210,16 @@ impl IdentityTracker {
             inputs.push(Input::OtherItems(others.chain(services).collect()));
         }
         inputs
+    }
+
+    /// Keeps the networks separate while the listing of a peer that needs that is missing.
+    fn note_peers(&self, records: &mut Records) {
+        let table = self.identities.table.borrow();
+        records.note_peers(&table);
+        let misses_networks = records.history().misses_networks(&table);
+        if self.identities.misses_networks.swap(misses_networks, Ordering::Relaxed) != misses_networks {
+            self.identities.mesh.send_replace(());
+        }
     }
 
     /// Applies the changes of this node's records to the table.

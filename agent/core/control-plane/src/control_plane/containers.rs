@@ -28,6 +28,8 @@ pub struct PeerContainers {
     pub state: PeerState,
     /// The addresses at which its containers count.
     pub ranges: Vec<AddressRange>,
+    /// Whether a listing says if the peer has policies. One that has never had any may list nothing.
+    pub is_labelled: bool,
     source: Source,
 }
 
@@ -132,7 +134,7 @@ impl ControlPlane {
             separates_networks: peer.features.has(Features::NETWORKS),
             has_policies: labels.is_some_and(|it| it.listing.entries.policies.is_some()),
         };
-        PeerContainers { state, ranges, source }
+        PeerContainers { state, ranges, is_labelled: labels.is_some(), source }
     }
 
     /// Notes that an agent of 0.7.0 has run on this node until now, so that its peers may still be rolled back.

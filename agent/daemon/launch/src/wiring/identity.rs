@@ -106,10 +106,17 @@ impl Wiring {
             ControlPlane::label_listings,
             event_loop.clone(),
             changes.clone(),
+            self.shutdown.clone(),
         );
-        let containers =
-            keep_listings(file(PEER_CONTAINERS), ControlPlane::container_listings, event_loop, changes);
-        self.spawn("the saved listings", async { tokio::try_join!(labels, containers).map(drop) });
+        let containers = keep_listings(
+            file(PEER_CONTAINERS),
+            ControlPlane::container_listings,
+            event_loop,
+            changes,
+            self.shutdown.clone(),
+        );
+        self.spawn_with_cleanup("the saved labels", EarlyEnd::Unexpected, labels);
+        self.spawn_with_cleanup("the saved containers", EarlyEnd::Unexpected, containers);
         Ok(())
     }
 

@@ -416,3 +416,45 @@ fn many_former_containers_of_one_network_withhold_nothing_without_policies() {
         [false, true]
     );
 }
+
+#[test]
+fn node_that_is_off_prevents_only_the_opening_of_its_network() {
+    let mut table = empty_table();
+    let mut peers = table.peers().clone();
+    peers.values_mut().for_each(|peer| peer.unreachable_since = Some(Instant::now()));
+    table.set_peers(peers);
+    let record = ContainerRecord { networks: vec![network("back"), network("front")], ..Default::default() };
+    table.insert(PEER, &Item::Container(record.into()), |_| true);
+    let is_admitted = |name, is_internal| {
+        let declaration = Declaration::from(&Network { is_internal, ..network(name) });
+        Records::default().admit(&table, &[declaration], &ContainerLabels::new()).is_ok()
+    };
+    assert!(is_admitted("front", true) && !is_admitted("back", false));
+}
+
+#[test]
+fn upgraded_node_keeps_the_name_of_its_cni_network() {
+    let mut table = empty_table();
+    let record = ContainerRecord { cni_network: Some("weave".to_owned()), ..Default::default() };
+    table.insert(PEER, &Item::Container(record.into()), |_| true);
+    let mut old = Truth::new(SERVICES[2], 1, "weave", 0);
+    old.stored.runtime = Runtime::Other;
+    let mut records = started(History::default(), vec![old.input(Knowledge::All)]);
+    let is_admitted = |records: &Records, name: &str| {
+        records.admit(&table, &[Declaration::CniNetwork(name.to_owned())], &ContainerLabels::new()).is_ok()
+    };
+    assert!(is_admitted(&records, "mynet"));
+
+    old.stored.file.as_mut().unwrap().cni_network = Some("mynet".to_owned());
+    records.handle(old.input(Knowledge::All));
+    records.poll(Instant::now());
+    assert!(is_admitted(&records, "mynet") && !is_admitted(&records, "third"));
+}
+
+#[test]
+fn node_without_peers_remembers_no_former_containers() {
+    let (mut history, stored) = (History::default(), Truth::new(SERVICES[0], 1, "back", 0).stored);
+    history.set_holder(address(0), Some((stored.key, Rights::from(&ContainerRecord::default()))));
+    history.set_holder(address(0), None);
+    assert_eq!(history, History::default());
+}

@@ -22,7 +22,7 @@ pub(super) struct Nodes {
     /// A node gets only its overlay addresses.
     addresses: Vec<(PeerName, IpAddr)>,
     ipv6: Option<Ipv6Range>,
-    /// The ranges of the peers that list their containers. Any other address in these ranges is a container whose labels
+    /// The ranges of the peers that have policies. Any other address in these ranges is a container whose labels
     /// have not arrived.
     labelled_ranges: Vec<Cidr>,
     names: Arc<HostNames>,
@@ -45,8 +45,7 @@ impl Nodes {
             nodes.addresses.push((route.peer, route.overlay));
             let in_range = |range: &Cidr| snapshot.peer_extra_addresses.range(range.first()..=range.last());
             nodes.addresses.extend(route.ranges.iter().flat_map(in_range).map(|&extra| (route.peer, extra)));
-            if table.peers().get(&route.peer).is_some_and(|peer| peer.has_policies && peer.version.is_some())
-            {
+            if table.peers().get(&route.peer).is_some_and(|peer| peer.has_policies) {
                 let twins = route.ranges.iter().filter_map(|&range| snapshot.ipv6?.part(range));
                 nodes.labelled_ranges.extend(route.ranges.iter().copied().chain(twins));
             }

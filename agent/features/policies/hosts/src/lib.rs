@@ -331,7 +331,7 @@ impl<A: AddressAllocator, P: PortManager> HostPolicies<A, P> {
         } = state;
         let snapshot = self.snapshots.borrow();
         let containers = Containers { local: own, table };
-        let is_separating = table.needs_separation();
+        let is_separating = self.identities.needs_separation(table);
         let restricts = is_separating || !table.withheld.is_empty();
         if restricts && snapshot.is_none() {
             return None;
