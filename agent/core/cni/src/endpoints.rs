@@ -266,6 +266,19 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
         Ok(())
     }
 
+    /// Returns the ID of each selected endpoint that shares an interface, with the ID of that interface's endpoint.
+    pub async fn sharing_endpoints(
+        &self,
+        is_selected: impl Fn(&str) -> bool,
+    ) -> Result<Vec<(String, String)>, CniError> {
+        let all = self.try_list_attachments().await?;
+        let pairs = all.iter().filter_map(|file| {
+            let own = file.joined().filter(|joined| is_selected(&joined.id))?;
+            Some((own.id.clone(), file.shared_interface(&all)?.joined()?.id.clone()))
+        });
+        Ok(pairs.collect())
+    }
+
     /// Removes an endpoint with its names and its address. Succeeds if there is none.
     pub async fn delete_endpoint(&self, id: &str) -> Result<(), CniError> {
         self.remove_endpoint_if(|allocation| has_id(allocation, id)).await

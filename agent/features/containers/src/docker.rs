@@ -299,11 +299,30 @@ impl<A: AddressAllocator, P: PortManager> DockerWatch<A, P> {
                 all_named = all_named.and(named);
             }
         }
-        all_named?;
+        all_named.and(self.remove_disconnected(engine, list).await)?;
 
         self.report_shared_networks(list);
         observed.update(engine, list, self).await;
         Ok(known.naming())
+    }
+
+    /// Removes the endpoints that Docker has disconnected while the agent was down. The kernel does not show the end of
+    /// one that shares an interface.
+    async fn remove_disconnected(&self, engine: &Path, list: &[ListedContainer]) -> Result<()> {
+        let mut containers = BTreeMap::new();
+        for listed in list {
+            containers.extend(listed.network_settings.endpoint_ids().map(|id| (id, listed.id.as_deref())));
+        }
+        for (endpoint, owner) in self.cni.sharing_endpoints(|id| !containers.contains_key(id)).await? {
+            let Some(Some(id)) = containers.get(owner.as_str()) else { continue };
+            // The list also lacks an endpoint that is just joining. For the details, Docker waits until it has joined.
+            let Some(container) = inspect(engine, id).await? else { continue };
+            let has = |wanted: &str| container.network_settings.endpoint_ids().any(|id| id == wanted);
+            if has(&owner) && !has(&endpoint) {
+                self.cni.delete_endpoint(&endpoint).await?;
+            }
+        }
+        Ok(())
     }
 
     /// Ends the warnings that only containers in weave can cause.

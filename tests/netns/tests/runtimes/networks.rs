@@ -275,6 +275,57 @@ fn damaged_record_opens_nothing_and_its_lost_ports_are_reported() {
     });
 }
 
+#[test]
+#[ignore = "needs Docker: make test-system"]
+fn lost_listings_do_not_open_a_node_to_the_networks_of_a_stopped_one() {
+    run_in_lab(|lab| {
+        let [a, b] = &two_nodes(lab, Version::Today, false)?;
+        let docker = Docker::start(lab, b)?;
+        docker.run(&format!("{CREATE} front"))?;
+        let db = a.pod("db")?;
+        let _server = db.serve()?;
+        let web = Member::of_docker(&docker, "web", "front", "")?;
+        eventually("the other node knows it", || a.weave(&["dns-lookup", "web"]))?;
+        a.stop_agent()?;
+        b.stop_agent()?;
+        let listings = a.data_dir().join("peer-containers.json");
+        ensure!(fs::read_to_string(&listings)?.contains("web"), "the last change is not saved");
+        fs::remove_file(listings)?;
+
+        a.relaunch()?;
+        a.wait_ready()?;
+        let witness = a.pod("witness")?;
+        web.probe(db.service()).with_control(Probe::tcp(witness.ns(), db.service())).ensure_dropped()
+    });
+}
+
+#[test]
+#[ignore = "needs Docker: make test-system STAGE=long"]
+fn long_container_leaves_a_network_while_its_agent_is_stopped() {
+    run_in_lab(|lab| {
+        let [host, _other] = &two_nodes(lab, Version::Today, false)?;
+        let docker = Docker::start(lab, host)?;
+        for network in ["front", "back"] {
+            docker.run(&format!("{CREATE} {network}"))?;
+        }
+        let (web, db) =
+            (Member::of_docker(&docker, "web", "front", "")?, Member::of_docker(&docker, "db", "back", "")?);
+        let api = Member::of_docker(&docker, "api", "front", "")?;
+        docker.run("docker network connect back api")?;
+        db.wait_reaches(api.address)?;
+
+        host.stop_agent()?;
+        // Docker tries to tell the driver for a minute.
+        docker.run("docker network disconnect back api")?;
+        host.relaunch()?;
+        host.wait_ready()?;
+        until("the address is free", || host.allocations(), |allocations| allocations.len() == 3)?;
+        eventually("it has left", || {
+            db.probe(api.address).with_control(web.probe(api.address)).ensure_dropped()
+        })
+    });
+}
+
 /// A container in the network `front`, with a published port.
 struct Web {
     name: String,
