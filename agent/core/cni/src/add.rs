@@ -228,7 +228,13 @@ impl<A: AddressAllocator, P: PortManager> Cni<A, P> {
                 || Attachment::new(key.clone(), self.now(), AttachmentKind::DescriptionOnly);
             let earlier = self.read_attachment(key).await.unwrap_or_else(only_description);
             let description = description.or(earlier.description);
-            self.write_attachment(Attachment { description, member_of, cni_network, ..earlier }).await?;
+            let has_rights = description.is_some() || member_of.is_some();
+            let attachment = Attachment { description, member_of, cni_network, ..earlier };
+            match self.write_attachment(attachment.clone()).await {
+                // The name alone is no reason to fail. The store finds the disk's fault, reports it, and notices its end.
+                Err(_) if !has_rights => self.files.remember(attachment),
+                written => written?,
+            }
         }
 
         let Some(given) = &plan.add.given else {

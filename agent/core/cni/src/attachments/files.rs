@@ -115,7 +115,8 @@ impl AttachmentFiles {
         Ok(true)
     }
 
-    fn remember(&self, attachment: Attachment) {
+    /// Keeps an attachment until the agent stops.
+    pub(crate) fn remember(&self, attachment: Attachment) {
         let key = attachment.key.clone();
         self.memory().attachments.insert(key.clone(), Arc::new(attachment));
         self.changes.mark(&key);
