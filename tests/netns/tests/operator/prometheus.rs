@@ -109,6 +109,8 @@ fn packets_and_drops_are_counted_for_their_peer() {
 /// Lets all new pods fail for a reason that the agent does not look for: a file is in the place of the folder for their labels.
 fn check_failing_pods(host: &Host, running: &Pod, prometheus: &Prometheus<'_>) -> Result<()> {
     let obstacle = host.data_dir().join("cni/records");
+    let aside = host.data_dir().join("records-aside");
+    fs::rename(&obstacle, &aside)?;
     fs::write(&obstacle, "")?;
     let start = |name: &str| Pod::attach_with(host, host.bare_pod(name)?, name, ";WEAVE_LABELS=app=web");
     let mut number = 0;
@@ -123,7 +125,8 @@ fn check_failing_pods(host: &Host, running: &Pod, prometheus: &Prometheus<'_>) -
     let conf = cni::weave_conf("1.1.0", host);
     let status = cni::Call::new(host.shim_program(), "STATUS", running.ns(), &conf).succeed(&*host.ns()?);
     status.context("the runtime would try no further pod")?;
-    fs::remove_file(obstacle)?;
+    fs::remove_file(&obstacle)?;
+    fs::rename(aside, obstacle)?;
     let _pod = start("accepted")?;
     host.wait_ready()
 }

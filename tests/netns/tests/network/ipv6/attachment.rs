@@ -62,7 +62,7 @@ fn attach_netavark_and_the_ipam_plugin_give_both_addresses() {
         let container = host.bare_pod("podman")?;
         let input = json!({
             "container_id": "podman",
-            "network": { "options": { "runDir": host.run_dir(), "dataDir": host.data_dir() } },
+            "network": { "name": "weave", "options": { "runDir": host.run_dir(), "dataDir": host.data_dir() } },
             "network_options": { "interface_name": "eth0", "static_ips": ["10.44.0.3", "fd00:6::a2c:3"] },
         });
         let setup = command::words(host.shim_program(), ["setup", &container.path().display().to_string()]);
