@@ -417,13 +417,18 @@ fn many_former_containers_of_one_network_withhold_nothing_without_policies() {
     );
 }
 
+fn record_of_peer() -> ContainerRecord {
+    let addresses = vec![ContainerAddress { address: address(9), network: "back".to_owned() }];
+    ContainerRecord { addresses, ..ContainerRecord::default() }
+}
+
 #[test]
 fn node_that_is_off_prevents_only_the_opening_of_its_network() {
     let mut table = empty_table();
     let mut peers = table.peers().clone();
     peers.values_mut().for_each(|peer| peer.unreachable_since = Some(Instant::now()));
     table.set_peers(peers);
-    let record = ContainerRecord { networks: vec![network("back"), network("front")], ..Default::default() };
+    let record = ContainerRecord { networks: vec![network("back"), network("front")], ..record_of_peer() };
     table.insert(PEER, &Item::Container(record.into()), |_| true);
     let is_admitted = |name, is_internal| {
         let declaration = Declaration::from(&Network { is_internal, ..network(name) });
@@ -435,7 +440,7 @@ fn node_that_is_off_prevents_only_the_opening_of_its_network() {
 #[test]
 fn upgraded_node_keeps_the_name_of_its_cni_network() {
     let mut table = empty_table();
-    let record = ContainerRecord { cni_network: Some("weave".to_owned()), ..Default::default() };
+    let record = ContainerRecord { cni_network: Some("weave".to_owned()), ..record_of_peer() };
     table.insert(PEER, &Item::Container(record.into()), |_| true);
     let mut old = Truth::new(SERVICES[2], 1, "weave", 0);
     old.stored.runtime = Runtime::Other;
